@@ -14,6 +14,7 @@ pub mod store {
     tonic::include_proto!("rampmeter.store.v1");
 }
 
+pub mod compression;
 pub mod convert;
 pub mod envoy;
 mod fold;

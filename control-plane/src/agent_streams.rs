@@ -6,12 +6,13 @@
 pub(crate) mod adapters;
 pub(crate) mod grpc;
 pub(crate) mod handshake;
+mod patches;
 mod receive_reports;
 mod send_decisions;
 
 use std::sync::Arc;
 
-use self::{adapters::Adapters, handshake::rate_limit::HelloLimit};
+use self::{adapters::Adapters, handshake::rate_limit::HelloLimit, patches::Patches};
 use crate::recovery::RecoveryContext;
 
 /// This part's data, which dereferences to the part below it.
@@ -21,6 +22,7 @@ pub struct StreamContext {
     pub(crate) hello_limit: HelloLimit,
     /// The state of the adapters for Envoy and HAProxy.
     pub(crate) adapters: Adapters,
+    patches: Patches,
 }
 
 impl StreamContext {
@@ -29,6 +31,7 @@ impl StreamContext {
             recovery,
             hello_limit: HelloLimit::default(),
             adapters,
+            patches: Patches::default(),
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The [`coordinator`] opens and closes breakers and plans failover. Each of its decisions is first
 //! written to the store ([`commit`]), and then added to the table that the agent streams send
-//! ([`published`]). The other modules decide on limits, quotas, health checks, splits and changes
+//! ([`published`]). [`records`] adds the decisions of other replicas to that table. The other modules decide on limits, quotas, health checks, splits and changes
 //! to the configuration.
 
 pub(crate) mod alternatives;
@@ -21,6 +21,7 @@ mod leader;
 pub(crate) mod learned;
 pub(crate) mod published;
 pub(crate) mod quotas;
+pub(crate) mod records;
 pub(crate) mod rollouts;
 pub(crate) mod shared_resources;
 pub(crate) mod splits;
@@ -35,7 +36,7 @@ use tokio::sync::watch;
 use self::{
     autoscaling::needed::EndpointsNeeded, candidate::Candidates,
     concurrency_limits::ConcurrencyLimits, ejections::FleetEjections,
-    published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
+    published::PublishedDecisions, quotas::Quotas, records::Records, rollouts::Rollouts,
     shared_resources::SharedResources, standbys::Standbys, write_regions::WriteRegions,
 };
 use crate::{
@@ -49,6 +50,8 @@ pub struct DecisionContext {
     aggregation: Arc<AggregationContext>,
     /// The active decisions, which the agent streams send.
     pub(crate) published: PublishedDecisions,
+    /// The newest committed records that this replica knows.
+    pub(crate) records: Records,
     /// Whether start-up has finished, so that this replica may send decisions.
     pub(crate) settled: watch::Sender<bool>,
     /// The learned concurrency limits.
@@ -84,6 +87,7 @@ impl DecisionContext {
         let ctx = Arc::new(Self {
             aggregation,
             published: PublishedDecisions::new(),
+            records: Records::default(),
             settled: watch::Sender::default(),
             concurrency_limits: ConcurrencyLimits::default(),
             ejections: FleetEjections::default(),
@@ -115,6 +119,7 @@ impl Follower for DecisionContext {
         self.metrics.retain(has_backend);
         self.candidates.retain(has_backend);
         let has_service = |name: &ServiceName| config.file.services.contains_key(name);
+        self.records.retain(&config);
         self.published.retain_services(has_service);
         self.snapshots.services.retain(has_service);
         self.statistics.services.retain(has_service);

@@ -3,7 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use fleet_rules::Timestamp;
 use tokio::time::Instant;
 
 use crate::{
@@ -49,20 +48,7 @@ pub(crate) async fn heartbeat(ctx: &RecoveryContext) {
             settle_moved(ctx);
             forget_moved(ctx);
         }
-        share_diversions(ctx, has_others, now).await;
         report_lost(ctx, now).await;
-    }
-}
-
-/// Exchanges with other replicas the counts of requests that agents reroute or reject on their own.
-async fn share_diversions(ctx: &RecoveryContext, has_others: bool, now: Timestamp) {
-    let diversions = &ctx.statistics.diversions;
-    let own = diversions.own(now);
-    if has_others
-        && let Ok(others) =
-            store_calls::read(ctx, "diversions", ctx.store.share_diversions(own)).await
-    {
-        diversions.set_others(others, now);
     }
 }
 

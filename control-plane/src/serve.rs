@@ -24,8 +24,8 @@ use crate::{
     },
     auth::{self, Access},
     decisions::{
-        autoscaling::needed, concurrency_limits, config_changes, coordinator::Coordinator,
-        ejections, health_checks, kinds, learned, quotas, rollouts, shared_resources, standbys,
+        autoscaling::needed, concurrency_limits, config_changes, coordinator, ejections,
+        health_checks, kinds, learned, quotas, records, rollouts, shared_resources, standbys,
     },
     housekeeping,
     plane::{Plane, Settings},
@@ -219,7 +219,8 @@ pub(crate) fn deciding_tasks(
         }
     };
     vec![
-        Coordinator::new(Arc::clone(plane)).run().boxed(),
+        coordinator::run(Arc::clone(plane)).boxed(),
+        records::run(Arc::clone(plane)).boxed(),
         follow_load.boxed(),
         async move { housekeeping::run_heartbeats(beats.as_ref()).await }.boxed(),
         async move { config_changes::watch(files.as_ref(), file).await }.boxed(),

@@ -7,7 +7,7 @@ pub(crate) mod commands;
 pub(crate) mod config;
 pub(crate) mod endpoint_drains;
 pub(crate) mod events;
-pub(crate) mod forwarding;
+pub(crate) mod feed;
 pub(crate) mod hosts;
 pub(crate) mod isolation;
 pub(crate) mod journal;

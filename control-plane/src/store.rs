@@ -12,15 +12,15 @@
 //! * The version of a backend's or service's record never decreases, whatever happens to the store.
 //! * If several commits expect the same version, one wins and the others receive its record.
 //! * Every call ends within its timeout, and fails fast while the store is unreachable.
-//! * Calls are not retried internally, but those that affect decisions are safe to repeat. Replica
-//!   snapshots contain absolute values, and a commit that is repeated after a lost response is
-//!   recognised.
+//! * Calls are not retried internally, but those that affect decisions are safe to repeat. A commit
+//!   that is repeated after a lost response is recognised.
 
 mod access;
 pub(crate) mod codec;
 mod config;
 mod diversions;
 mod events;
+mod feed;
 mod files;
 mod hints;
 mod identity;
@@ -52,6 +52,7 @@ pub use self::{
     access::{AccessRecord, JoinTokenUse, Revocation},
     diversions::DiversionView,
     events::{BadCursor, EventCursor, EventPage, EventQuery, EventsKept},
+    feed::{FEED_KEPT, FeedItem, FeedPosition, FeedReply, FeedRequest},
     hints::{Hint, Hints},
     identity::{Identify, Identity},
     journal::{JournalEntry, JournalId, JournalReply, JournalRequest},
@@ -59,8 +60,8 @@ pub use self::{
     views::{CallerView, EndpointView, QuotaView, ReplicaView, ServiceView},
 };
 
-/// How long the statistics and the presence record that a replica writes stay in the store. This
-/// covers three syncs at the normal interval.
+/// How long the statistics and the presence record that a replica writes stay valid. This covers
+/// three writes at the normal interval.
 pub const REPLICA_TTL: Duration = Duration::from_secs(3);
 
 /// The timeout for a call to a nearby store. The timeout is short because decisions based on a
@@ -68,8 +69,8 @@ pub const REPLICA_TTL: Duration = Duration::from_secs(3);
 /// instead.
 pub const CALL_LIMIT: Duration = Duration::from_millis(300);
 
-/// How long commits are rejected after the store has lost data. The pause lasts one normal sync
-/// interval, so that every live replica can first write back the records that it remembers.
+/// How long commits are rejected after the store has lost data, so that every live replica can first
+/// write back the records that it remembers.
 pub const REPAIR_GRACE: Duration = Duration::from_secs(1);
 
 /// The highest valid version of a record. If an agent reports a decision with a higher version, the
@@ -106,8 +107,7 @@ pub type Answer<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 /// fleet-wide decisions may be made during that time. If a response is lost, the write may or may
 /// not have happened; the next sync shows which.
 pub trait Store: Send + Sync {
-    /// Writes this replica's statistics (snapshots), and reads the other replicas' statistics and
-    /// the committed records. This takes one round trip for each affected group of backends and
+    /// Reads committed records. This takes one round trip for each affected group of backends and
     /// services, and the round trips run concurrently.
     ///
     /// If the store turns out to have lost or changed its history, the sync starts a new epoch (the
@@ -177,9 +177,12 @@ pub trait Store: Send + Sync {
     /// records of all live replicas, including this one, sorted by ID.
     fn heartbeat(&self, presence: Presence) -> Answer<'_, Vec<(ReplicaId, Presence)>>;
 
-    /// Writes the counts of requests that this replica's agents reroute or reject on their own, and
-    /// returns those of all other replicas. The counts expire after [`REPLICA_TTL`].
-    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>>;
+    /// Appends this replica's entries to a feed, and reads the next entries of the other replicas.
+    /// Entries expire after [`FEED_KEPT`].
+    fn feed(&self, request: FeedRequest) -> Answer<'_, FeedReply>;
+
+    /// Returns whether other replicas can use this store.
+    fn is_shared(&self) -> bool;
 
     /// Writes how much this replica's agents use of fleet-wide limits such as quotas, and
     /// atomically reads the usage of all other replicas. The entries expire after [`REPLICA_TTL`].
@@ -256,22 +259,17 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// The data that a replica writes in a sync, and the records that it wants to read.
+/// The records that a replica wants to read, and those that it offers in case the store has lost them.
 #[derive(Debug, Clone, Default)]
 pub struct SyncRequest {
-    /// This replica's statistics (snapshots) for backends, as absolute values rather than
-    /// increments. Include only backends with activity; the stored snapshots of idle backends
-    /// simply expire.
-    pub snapshots: Vec<(BackendName, ReplicaView)>,
-    /// The backends to read in addition to those in `snapshots` and `held`.
+    /// The backends to read in addition to those in `held`.
     pub read: Vec<BackendName>,
     /// The decisions about backends, with their versions, that agents already held when they
     /// connected. The store restores each decision that is newer than anything in the store's own
     /// history.
     pub held: Vec<(BackendName, Record)>,
-    /// The services whose state to read. Each service with activity is paired with this replica's
-    /// statistics for it, which the sync writes.
-    pub services: Vec<(ServiceName, Option<ServiceView>)>,
+    /// The services to read in addition to those in `held_services`.
+    pub services: Vec<ServiceName>,
     /// The decisions about services that agents reported. The store restores them by the same rule
     /// as the backend decisions in `held`.
     pub held_services: Vec<(ServiceName, Steering)>,
@@ -284,19 +282,9 @@ pub struct SyncRequest {
 impl SyncRequest {
     /// Returns whether the request neither reads nor writes anything.
     pub fn is_empty(&self) -> bool {
-        let backends = self.snapshots.is_empty() && self.read.is_empty() && self.held.is_empty();
+        let backends = self.read.is_empty() && self.held.is_empty();
         let services = self.services.is_empty() && self.held_services.is_empty();
         backends && services && self.outdo.is_empty()
-    }
-
-    /// Takes the backends in `read` and `snapshots` out of the request, and returns them as one
-    /// list in the same form as `services`: each name is paired with this replica's statistics for
-    /// that backend, if any.
-    fn backends(&mut self) -> Vec<(BackendName, Option<ReplicaView>)> {
-        let read = self.read.drain(..).map(|name| (name, None));
-        let snapshots = self.snapshots.drain(..);
-        let snapshots = snapshots.map(|(name, view)| (name, Some(view)));
-        read.chain(snapshots).collect()
     }
 }
 
@@ -314,15 +302,14 @@ pub struct SyncReply {
 }
 
 /// The stored state of one backend.
-pub type BackendState = Current<BackendName, Record, ReplicaView>;
+pub type BackendState = Current<BackendName, Record>;
 
 /// The stored state of one service.
-pub type ServiceState = Current<ServiceName, Steering, ServiceView>;
+pub type ServiceState = Current<ServiceName, Steering>;
 
-/// The stored state of one backend or service: its committed record, and the statistics that the
-/// other replicas have written about it.
+/// The stored state of one backend or service.
 #[derive(Debug, Clone)]
-pub struct Current<N, R, V> {
+pub struct Current<N, R> {
     /// The name of the backend or service.
     pub name: N,
     /// The store's current epoch, which the next commit will use as the leading part of the
@@ -332,9 +319,6 @@ pub struct Current<N, R, V> {
     pub version: Option<Version>,
     /// The committed record, or `None` if there is none or it could not be decoded.
     pub record: Option<R>,
-    /// The unexpired statistics that the *other* replicas have written about this backend or
-    /// service. The calling replica's statistics are left out because it already has them.
-    pub others: Vec<(ReplicaId, V)>,
 }
 
 /// The decision about one backend as committed to the store: its breaker's state and most recent

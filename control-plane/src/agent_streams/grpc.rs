@@ -21,11 +21,12 @@ use futures_util::Stream;
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body, Frame};
 use prost::Message;
-use rampmeter_api::v1;
+use rampmeter_api::{compression, v1};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Extensions, Status};
 use tonic_types::StatusExt;
 
+use self::requests::MESSAGE_LIMIT;
 use super::{StreamContext, handshake, receive_reports, send_decisions::Writer};
 use crate::{
     auth::{Peer, Who},
@@ -104,9 +105,16 @@ impl Inbound {
 
     /// Decodes any message after the first of a stream.
     pub(crate) fn later(bytes: &[u8]) -> Result<Self, Status> {
-        let request = v1::ConnectRequest::decode(bytes).map_err(unreadable)?;
+        let mut request = v1::ConnectRequest::decode(bytes).map_err(unreadable)?;
+        let mut size = bytes.len();
+        if !request.compressed.is_empty() {
+            let bytes = compression::decompress(&request.compressed, &[], MESSAGE_LIMIT);
+            let bytes = bytes.map_err(unreadable)?;
+            request = v1::ConnectRequest::decode(&bytes[..]).map_err(unreadable)?;
+            size = bytes.len();
+        }
         Ok(Self {
-            size: bytes.len(),
+            size,
             message: request.message,
             diversions: request.diversions,
             waits: request.waits,
@@ -175,6 +183,8 @@ struct SmallHello {
     fleet: String,
     #[prost(fixed64, tag = "10")]
     config_hash: u64,
+    #[prost(bool, tag = "11")]
+    reads_patches: bool,
 }
 
 impl From<SmallHello> for v1::Hello {
@@ -190,6 +200,7 @@ impl From<SmallHello> for v1::Hello {
             held_services: Vec::new(),
             fleet: small.fleet,
             config_hash: small.config_hash,
+            reads_patches: small.reads_patches,
         }
     }
 }
@@ -303,7 +314,7 @@ fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
     }
 }
 
-fn unreadable(error: prost::DecodeError) -> Status {
+fn unreadable(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!(
         "cannot decode the message as a ConnectRequest: {error}"
     ))
@@ -339,7 +350,8 @@ pub(crate) async fn start(
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();
     let (backup, handed_in) = oneshot::channel();
-    let backups = Exchange::new(Arc::clone(&ctx), &session.who.agent, digest, handed_in);
+    let agent = (&session.who.agent, accepted.reads_patches);
+    let backups = Exchange::new(Arc::clone(&ctx), agent, digest, handed_in);
     let writer = Writer::new(ctx.clone(), accepted, to_answer, refused, backups);
     tasks::spawn(async move {
         let end = tokio::select! {
@@ -401,6 +413,7 @@ mod tests {
             }],
             fleet: "f1".to_owned(),
             config_hash: 9,
+            reads_patches: true,
         };
         let message = v1::connect_request::Message::Hello(hello.clone());
         let request = v1::ConnectRequest::from(message);

@@ -62,6 +62,7 @@ pub(super) struct Accepted {
     pub(super) returns: bool,
     /// The hash of the fleet file that the agent already has.
     pub(super) config_hash: u64,
+    pub(super) reads_patches: bool,
 }
 
 /// Waits for the `Hello` that opens an agent's stream. Returns the `Hello` and the message that
@@ -143,6 +144,7 @@ pub(super) async fn accept(
         granted,
         returns: holds || !hello.fleet.is_empty(),
         config_hash: hello.config_hash,
+        reads_patches: hello.reads_patches,
     })
 }
 

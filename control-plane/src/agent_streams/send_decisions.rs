@@ -5,7 +5,7 @@
 mod triggers;
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -89,6 +89,8 @@ pub(crate) struct Writer {
     /// The write regions that were last sent. Decisions wait until there are some, because an agent
     /// starts to send writes when it gets its first decisions.
     write_regions_sent: Option<Arc<Published>>,
+    /// The message in the last patch of each kind, or `None` if the agent reads no patches.
+    bases: Option<BTreeMap<v1::PatchKind, Bytes>>,
     nonce: u64,
 }
 
@@ -153,6 +155,7 @@ impl Writer {
             stage: v1::Stage::default(),
             ejections_sent: 0,
             write_regions_sent: None,
+            bases: accepted.reads_patches.then(BTreeMap::new),
             nonce: OUR_NONCES,
         };
         writer
@@ -180,6 +183,9 @@ impl Writer {
             Trigger::ReplicaStatus => return self.send_replica_status(),
             Trigger::Rollbacks => return self.send_rollbacks(),
             Trigger::Backup(Step::Send(message)) => return self.waiting.push_back(message),
+            Trigger::Backup(Step::Patch(message)) => {
+                return self.send_patched(v1::PatchKind::Backup, message);
+            }
             Trigger::Backup(Step::Release) => return self.release(),
             Trigger::Ask => self.session.asking.take().map(Message::ReportNow),
             Trigger::Pong(nonce) => Some(Message::Heartbeat(v1::Heartbeat { nonce })),
@@ -252,6 +258,7 @@ impl Writer {
             },
             acknowledge_within: Some(duration(pace::acknowledge_within(agents))),
             heartbeat_after: Some(duration(pace::heartbeat_after(agents))),
+            reads_compressed: true,
         }
     }
 
@@ -293,7 +300,8 @@ impl Writer {
             },
             unchanged,
         };
-        self.send(Message::Config(config));
+        let response = v1::ConnectResponse::from(Message::Config(config));
+        self.send_patched(v1::PatchKind::FleetFile, response.encode_to_vec().into());
     }
 
     /// Returns an encoded message with the decision changes that the agent has not been sent yet,
@@ -316,8 +324,12 @@ impl Writer {
             .rollouts
             .news(self.ctx.as_ref(), &self.session, base, &mut self.stage)
             .map(Box::new);
-        if message.stage.is_some() {
-            self.waiting.push_back(message.encode_to_vec().into());
+        match &message.stage {
+            Some(stage) if stage.yaml.is_empty() => {
+                self.waiting.push_back(message.encode_to_vec().into());
+            }
+            Some(_) => self.send_patched(v1::PatchKind::FleetFile, message.encode_to_vec().into()),
+            None => {}
         }
     }
 
@@ -393,6 +405,14 @@ impl Writer {
             retry_in: Some(duration(COME_BACK_WITHIN.mul_f64(jitter()))),
         }));
         self.end = Some(Ok(()));
+    }
+
+    fn send_patched(&mut self, kind: v1::PatchKind, mut message: Bytes) {
+        if let Some(bases) = &mut self.bases {
+            let base = bases.entry(kind).or_default();
+            message = self.ctx.patches.pack(kind, base, message);
+        }
+        self.waiting.push_back(message);
     }
 
     fn send(&mut self, message: Message) {

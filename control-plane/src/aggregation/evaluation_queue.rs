@@ -1,15 +1,15 @@
 //! The queue through which new reports wake the coordinator, which makes the fleet's decisions.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use fleet_rules::{BackendName, breaker::TrialOutcome, ids::ServiceName};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 /// The maximum number of trial request results queued for the coordinator (the task that decides
 /// breaker states). Dropping a result is safe, because the agent's lease (its permission to send
 /// the trial request) then simply expires.
-const TRIALS_WAITING: usize = 1024;
+pub(crate) const TRIALS_WAITING: usize = 1024;
 
 /// The result of a trial request, which an agent sent to test whether a backend has recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +32,8 @@ pub(crate) struct TrialReport {
 pub(crate) struct EvaluationQueue {
     letters: Mutex<PendingEvaluations>,
     arrived: Notify,
+    /// When the earliest evaluation that has not begun is due.
+    next_due: Mutex<Option<Instant>>,
 }
 
 /// The pending work in the coordinator's `EvaluationQueue`.
@@ -80,6 +82,17 @@ impl EvaluationQueue {
     /// Waits until new work is added to the mailbox.
     pub(crate) async fn arrived(&self) {
         self.arrived.notified().await;
+    }
+
+    /// Records when the coordinator's earliest evaluation is due.
+    pub(crate) fn set_next_due(&self, at: Option<Instant>) {
+        *self.next_due.lock() = at;
+    }
+
+    /// Returns how long the oldest due evaluation has been waiting.
+    pub(crate) fn behind(&self) -> Duration {
+        let due = *self.next_due.lock();
+        due.map_or(Duration::ZERO, |due| due.elapsed())
     }
 
     /// Removes and returns all pending work.

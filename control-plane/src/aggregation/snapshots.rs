@@ -41,8 +41,19 @@ pub(crate) struct Snapshots {
     queues: RwLock<BTreeMap<BackendName, QueueState>>,
     /// The exceptions that keep breakers closed.
     exceptions: RwLock<BTreeMap<BackendName, Exception>>,
+    /// The breakers whose commits the store has not confirmed yet.
+    committing: RwLock<BTreeMap<BackendName, Breaker>>,
     /// The last evaluated state of all services.
     pub services: services::ServiceSnapshots,
+}
+
+/// A commit that is under way.
+pub(crate) struct Committing<'a>(&'a Snapshots, BackendName);
+
+impl Drop for Committing<'_> {
+    fn drop(&mut self) {
+        self.0.committing.write().remove(&self.1);
+    }
 }
 
 /// The state of one backend at its last evaluation.
@@ -120,6 +131,9 @@ impl Snapshots {
         last_transition: &Bytes,
     ) {
         let held = self.get(name);
+        if held.as_ref().is_some_and(|held| held.breaker == *breaker) {
+            return;
+        }
         self.show(
             name,
             BackendSnapshot {
@@ -207,15 +221,27 @@ impl Snapshots {
     }
 
     /// Returns whether the blast-radius limit allows this backend's breaker to open now. That limit
-    /// keeps too many of the fleet's breakers from opening at once.
+    /// keeps too many of the fleet's breakers from opening at once, so unconfirmed commits count too.
     pub(crate) fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
-        let board = self.backends.read();
+        let (board, committing) = (self.backends.read(), self.committing.read());
         let others = board.iter().filter(|(other, _)| *other != name);
+        let others =
+            others.map(|(other, seen)| (other, committing.get(other).unwrap_or(&seen.breaker)));
         let elsewhere = others
             .clone()
             .filter(|(other, _)| other.region() != name.region());
-        blast_radius::may_open(others.map(|(_, seen)| &seen.breaker), now)
-            || blast_radius::is_confined(elsewhere.map(|(_, seen)| &seen.breaker), now)
+        blast_radius::may_open(others.map(|(_, breaker)| breaker), now)
+            || blast_radius::is_confined(elsewhere.map(|(_, breaker)| breaker), now)
+    }
+
+    /// Notes that `next` is being committed, until the returned value is dropped.
+    pub(crate) fn note_committing<'a>(
+        &'a self,
+        name: &BackendName,
+        next: &Breaker,
+    ) -> Committing<'a> {
+        self.committing.write().insert(name.clone(), next.clone());
+        Committing(self, name.clone())
     }
 
     /// Returns whether the whole region `name` counts as down, which is the case when several

@@ -1,8 +1,8 @@
 //! Adds up the whole fleet's statistics by endpoint, and by route and method.
 //!
 //! Each replica passes its agents' reports on to the other replicas, which read them like those of
-//! their own agents. All replicas therefore have the same tables. Agents and replicas of older
-//! versions contribute nothing, so a missing entry means unknown, not healthy.
+//! their own agents. All replicas therefore have the same tables. Replicas of older versions
+//! contribute nothing, so a missing entry means unknown, not healthy.
 
 pub(crate) mod calls;
 pub(crate) mod priorities;
@@ -21,7 +21,7 @@ use fleet_rules::{
 };
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::{convert::attempts, store::UsageSnapshot, v1};
+use rampmeter_api::{convert::attempts, v1};
 use tokio::sync::Notify;
 
 pub(crate) use self::totals::Total;
@@ -31,16 +31,17 @@ use self::{
     totals::Totals,
     traced::Traced,
 };
-use crate::{
-    state::{config::ActiveConfig, forwarding::Forwarding},
-    store::ReplicaId,
-};
+use crate::state::config::ActiveConfig;
 
 /// The interval at which old statistics are dropped.
 const EXPIRED_EVERY: Duration = Duration::from_secs(10);
 
 /// How long replicas exchange reports quickly after an urgent one.
 const URGENT_FOR: Duration = Duration::from_secs(2);
+
+/// The most bytes of reports that wait for the next exchange with the other replicas. Reports that are not
+/// urgent may use only half, so that faults still find room.
+const MAX_UNFORWARDED: usize = 8 << 20;
 
 /// The recent statistics of all backends.
 #[derive(Debug, Default)]
@@ -59,11 +60,40 @@ struct State {
     changed: BTreeSet<BackendName>,
     calls: Calls,
     priorities: Priorities,
-    forwarding: Forwarding,
+    /// The reports for the other replicas, or `None` if there was no other replica at the last exchange.
+    unforwarded: Option<Unforwarded>,
     totals: Totals,
     traced: BTreeMap<BackendName, Traced>,
     urgent_until: Timestamp,
     expired: Timestamp,
+}
+
+/// The reports that have arrived since the last exchange with the other replicas.
+#[derive(Debug, Default)]
+pub(crate) struct Unforwarded {
+    /// The encoded `ForwardedAttempts`.
+    pub(crate) reports: Vec<Vec<u8>>,
+    /// The number of reports that found no room.
+    pub(crate) dropped: u64,
+    bytes: usize,
+}
+
+impl Unforwarded {
+    fn push(&mut self, origin: Origin<'_>, report: v1::AttemptsReport) {
+        if self.bytes >= MAX_UNFORWARDED / if report.urgent { 1 } else { 2 } {
+            self.dropped += 1;
+            return;
+        }
+        let forwarded = v1::ForwardedAttempts {
+            pop: origin.pop.as_str().to_owned(),
+            agent: origin.agent,
+            time_ms: origin.at.as_millis(),
+            report: Some(report),
+        };
+        let encoded = forwarded.encode_to_vec();
+        self.bytes += encoded.len();
+        self.reports.push(encoded);
+    }
 }
 
 /// Who sent a report, and when it arrived.
@@ -92,16 +122,10 @@ impl FleetTraffic {
         let mut state = self.state.lock();
         let was_urgent = now < state.urgent_until;
         for report in reports {
-            if self.add(&mut state, fleet, origin, &report) {
-                state.forwarding.push(report.urgent, now, || {
-                    let forwarded = v1::ForwardedAttempts {
-                        pop: pop.as_str().to_owned(),
-                        agent: origin.agent,
-                        time_ms: now.as_millis(),
-                        report: Some(report),
-                    };
-                    forwarded.encode_to_vec()
-                });
+            if self.add(&mut state, fleet, origin, &report)
+                && let Some(unforwarded) = &mut state.unforwarded
+            {
+                unforwarded.push(origin, report);
             }
         }
         !was_urgent && now < state.urgent_until
@@ -209,9 +233,9 @@ impl FleetTraffic {
         now < self.state.lock().urgent_until
     }
 
-    /// Drops old statistics, and returns the encoded reports for the other replicas, if there are
-    /// other replicas.
-    pub(crate) fn snapshot(&self, has_others: bool, now: Timestamp) -> Vec<u8> {
+    /// Drops old statistics, and returns the reports for the other replicas. Further reports are collected only
+    /// if there are other replicas.
+    pub(crate) fn take_unforwarded(&self, has_others: bool, now: Timestamp) -> Unforwarded {
         let state = &mut *self.state.lock();
         if now.since(state.expired) >= EXPIRED_EVERY {
             state.expired = now;
@@ -225,23 +249,14 @@ impl FleetTraffic {
             state.services.retain(|_, table| is_left(table));
             state.changed.retain(|name| state.tables.contains_key(name));
         }
-        state.forwarding.snapshot(has_others, now)
+        let next = has_others.then(Unforwarded::default);
+        std::mem::replace(&mut state.unforwarded, next).unwrap_or_default()
     }
 
-    /// Adds the reports that the other replicas have passed on since the last call.
-    pub(crate) fn learn(
-        &self,
-        fleet: &ActiveConfig,
-        others: &[(ReplicaId, UsageSnapshot)],
-        now: Timestamp,
-    ) {
-        let snapshots = others.iter().map(|(_, usage)| &usage.attempts[..]);
-        let snapshots = snapshots.filter(|bytes| !bytes.is_empty());
-        let snapshots = snapshots.filter_map(|bytes| v1::AttemptsSnapshot::decode(bytes).ok());
-        let snapshots = Vec::from_iter(snapshots);
-        let unread = self.state.lock().forwarding.learn(&snapshots, now);
-        for (_, bytes) in unread {
-            let Ok(forwarded) = v1::ForwardedAttempts::decode(bytes) else {
+    /// Adds the reports that another replica has passed on.
+    pub(crate) fn learn(&self, fleet: &ActiveConfig, reports: &[Vec<u8>], now: Timestamp) {
+        for bytes in reports {
+            let Ok(forwarded) = v1::ForwardedAttempts::decode(&bytes[..]) else {
                 continue;
             };
             if let (Ok(pop), Some(report)) = (PopId::new(&forwarded.pop), &forwarded.report) {

@@ -7,18 +7,21 @@ use std::{
     time::SystemTime,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
 use identity::Holder;
 use rampmeter_api::store::Command;
-use tonic::body::Body;
+use tokio::sync::oneshot;
+use tonic::{Status, body::Body};
 use tower::{Layer, Service, ServiceExt};
 
 use super::notices;
 use crate::{
-    auth::{Known, Peer, Proof, Who, aliases, bearer, credentials, stream_expiry::until_revoked},
+    auth::{
+        Known, Peer, Proof, Who, aliases, bearer, credentials, rules, stream_expiry::until_revoked,
+    },
     plane::Plane,
-    state::commands,
+    state::{commands, tasks},
 };
 
 /// The layer that applies access control to all gRPC services of a replica.
@@ -47,7 +50,7 @@ impl<S> Service<Request<Body>> for Guarded<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Future: Send + 'static,
-    S::Error: 'static,
+    S::Error: Send + 'static,
 {
     type Response = Response<Body>;
     type Error = S::Error;
@@ -67,6 +70,7 @@ where
         });
         let path = request.uri().path();
         let call = notices::Call::of(path);
+        let is_steering = rules::is_steering(path);
         let access = &self.plane.auth.access;
         match access.authorise_with_owners(path, request.headers(), &peer, SystemTime::now()) {
             Ok((who, roles, only)) => {
@@ -92,6 +96,11 @@ where
                     }
                     Ok(response)
                 };
+                let answer = if is_steering {
+                    beyond_client(answer).boxed()
+                } else {
+                    answer.boxed()
+                };
                 match who {
                     // If the client is a person, make the response stream end when their credential
                     // is revoked. Streams to agents need no such wrapper, because their handlers
@@ -104,7 +113,7 @@ where
                                 .map(|body| until_revoked(body, plane.auth.clone(), aliases)))
                         })
                     }
-                    _ => Box::pin(answer),
+                    _ => answer,
                 }
             }
             Err(status) => {
@@ -115,6 +124,16 @@ where
             }
         }
     }
+}
+
+/// Runs a call in a task of its own, so that it is finished and audited even if its client gives up.
+async fn beyond_client<E: Send + 'static>(
+    call: impl Future<Output = Result<Response<Body>, E>> + Send + 'static,
+) -> Result<Response<Body>, E> {
+    let (sender, answer) = oneshot::channel();
+    tasks::spawn(async move { drop(sender.send(call.await)) });
+    let unknown = || Status::internal("the call ended early, so its outcome is unknown");
+    answer.await.unwrap_or_else(|_| Ok(unknown().into_http()))
 }
 
 /// Describes the method and author of a call, or returns `None` if the client is not a known person.
@@ -140,6 +159,7 @@ impl<S> Service<Request<Body>> for LearnKeys<S>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send + 'static,
+    S::Error: Send,
 {
     type Response = Response<Body>;
     type Error = S::Error;

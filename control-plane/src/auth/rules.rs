@@ -89,6 +89,12 @@ pub(crate) fn is_for_viewers(path: &str) -> bool {
     need(path) == Need::Role(Role::Viewer)
 }
 
+/// Returns whether the call at `path` steers traffic or a rollout. Such a call never waits for its turn, unlike
+/// a change of the configuration.
+pub(crate) fn is_steering(path: &str) -> bool {
+    need(path) == Need::Role(Role::Operator) && !path.starts_with("/rampmeter.v1.ConfigService/")
+}
+
 /// Returns whether `path` is a gRPC health check.
 pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/grpc.health.v1.Health/")

@@ -1,6 +1,8 @@
 //! Commits a decision to the store, and only then publishes it. A state change that the store did
 //! not accept has no effect, so all replicas share one history.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, Steering, Timestamp, Version,
@@ -15,12 +17,28 @@ use crate::{
         events::{self, Caller},
         store_calls,
     },
-    store::{BackendState, Commit, Record, ServiceState, StoreError},
+    store::{BackendState, Commit, REPAIR_GRACE, Record, ServiceState, StoreError},
 };
 
 /// The maximum number of attempts to commit one decision to the store. An attempt is repeated only
 /// because another replica committed a change first.
 pub(crate) const ATTEMPTS: usize = fleet_rules::controller::ATTEMPTS;
+
+/// The most commits that one task waits for at once, so that they do not time out.
+pub(crate) const AT_ONCE: usize = 512;
+
+/// The retry delay after a failed call to the store.
+const UNREACHABLE_AFTER: Duration = Duration::from_millis(250);
+
+/// Returns the retry delay after a store error.
+pub(super) fn wait_after(error: &StoreError) -> Duration {
+    match error {
+        StoreError::Repairing => REPAIR_GRACE / 4,
+        StoreError::Unavailable(_) | StoreError::Wrong(_) | StoreError::Corrupt(_) => {
+            UNREACHABLE_AFTER
+        }
+    }
+}
 
 /// A backend's breaker state and its version, as last read from the store.
 #[derive(Debug, Clone)]
@@ -76,6 +94,12 @@ impl BackendRecord {
         known
     }
 
+    /// Returns the key by which copies of this record are ordered, oldest first.
+    pub(super) fn age(&self) -> (u64, Option<Version>) {
+        let epoch = self.version.map_or(self.epoch, |version| version.epoch);
+        (epoch, self.version)
+    }
+
     fn take(&mut self, record: Option<Record>) {
         match record {
             Some(record) => {
@@ -94,6 +118,7 @@ impl BackendRecord {
 
     /// Publishes the backend's breaker state to agents and to the API.
     pub(crate) fn announce(&self, ctx: &DecisionContext, policy: &BreakerPolicy) {
+        ctx.records.keep_backend(self);
         // Update the API's cache (`snapshots`) before publishing the breaker state. Publishing wakes
         // the API's watch streams, which must find the new state in that cache.
         ctx.snapshots
@@ -132,6 +157,7 @@ impl BackendRecord {
             breaker: next,
             last_transition: transition.unwrap_or_else(|| self.last_transition.clone()),
         };
+        let _committing = ctx.snapshots.note_committing(&self.name, &record.breaker);
         let commit = store_calls::write_decision(ctx, "commit", |store| {
             store.commit(self.name.clone(), self.version, record.clone(), news)
         });
@@ -168,6 +194,12 @@ impl ServiceRecord {
         known
     }
 
+    /// Returns the key by which copies of this record are ordered, oldest first.
+    pub(super) fn age(&self) -> (u64, Option<Version>) {
+        let epoch = self.version.map_or(self.epoch, |version| version.epoch);
+        (epoch, self.version)
+    }
+
     fn take(&mut self, record: Option<Steering>) {
         self.steering = record.unwrap_or_else(|| Steering {
             version: Version {
@@ -180,6 +212,7 @@ impl ServiceRecord {
 
     /// Publishes the service's failover state to agents and to the API.
     pub(crate) fn announce(&self, ctx: &DecisionContext) {
+        ctx.records.keep_service(self);
         ctx.snapshots.services.show(&self.name, &self.steering);
         ctx.published.publish_service(&self.name, &self.steering);
     }

@@ -18,23 +18,21 @@ use std::{collections::BTreeSet, sync::Arc};
 use fleet_rules::{
     BackendName, Timestamp,
     backpressure::{Capacity, Estimates, Limit, Phase},
+    report_requests::pace,
 };
 use indexmap::IndexMap;
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::{store::UsageSnapshot, v1};
+use rampmeter_api::v1;
 
 pub(crate) use self::describe::measurement;
 use self::{coverage::Coverage, pool::Pool};
 use super::{
     DecisionContext, downstream,
-    shared_resources::{
-        Others,
-        exchange::{FOR_EACH_AGENT, QUICK},
-    },
+    shared_resources::exchange::{FOR_EACH_AGENT, QUICK},
 };
 use crate::{
-    state::{config::ActiveConfig, forwarding::Forwarding, sessions::Session, shutdown::pause},
+    state::{config::ActiveConfig, sessions::Session, shutdown::pause},
     store::ReplicaId,
 };
 
@@ -45,7 +43,8 @@ pub(crate) struct ConcurrencyLimits(Mutex<State>);
 struct State {
     pools: IndexMap<BackendName, Pool>,
     coverage: Coverage,
-    forwarding: Forwarding,
+    /// The snapshots for the other replicas, or `None` if there was no other replica at the last exchange.
+    unforwarded: Option<Vec<v1::LimitSnapshot>>,
     /// Whether any backend [was hot](Pool::is_hot) at the last pass.
     is_hot: bool,
     /// The agents that have not yet been told that this replica manages concurrency limits and
@@ -80,7 +79,7 @@ impl ConcurrencyLimits {
         now: Timestamp,
     ) {
         let state = &mut *self.0.lock();
-        let is_forwarded = state.forwarding.has_others();
+        let is_forwarded = state.unforwarded.is_some();
         for (at, wire) in report.backends.iter().enumerate() {
             let Some(pool) = state.pool(fleet, &wire.backend) else {
                 continue;
@@ -185,51 +184,41 @@ impl ConcurrencyLimits {
         self.0.lock().coverage.is_senior(me, now)
     }
 
-    /// Adds the backends' demand, requests and limits to this replica's snapshot.
-    pub(super) fn share(&self, ctx: &DecisionContext, has_others: bool, own: &mut UsageSnapshot) {
+    /// Returns the backends' demand, requests and limits since the last call, as an encoded `LimitExchange`.
+    pub(super) fn take_unforwarded(&self, ctx: &DecisionContext, has_others: bool) -> Vec<u8> {
         let state = &mut *self.0.lock();
         let now = ctx.clock.now();
-        let mut exchange = v1::LimitExchange {
-            snapshots: state.forwarding.snapshot(has_others, now),
-            ..Default::default()
+        let backends = std::mem::replace(&mut state.unforwarded, has_others.then(Vec::new));
+        let is_leaving = *ctx.shutting_down.borrow();
+        let senior_since = state.coverage.senior_since(ctx.clock.uptime(), now);
+        let exchange = v1::LimitExchange {
+            time_ms: if is_leaving { 0 } else { now.as_millis() },
+            senior_since_ms: senior_since.as_millis(),
+            agents: ctx.sessions.connected().len() as u32,
+            backends: backends.unwrap_or_default(),
         };
-        if !has_others {
-            return;
-        }
-        exchange.time_ms = if *ctx.shutting_down.borrow() {
-            0
-        } else {
-            now.as_millis()
-        };
-        exchange.senior_since_ms = state
-            .coverage
-            .senior_since(ctx.clock.uptime(), now)
-            .as_millis();
-        exchange.agents = ctx.sessions.connected().len() as u32;
-        own.limit_exchange = exchange.encode_to_vec();
+        exchange.encode_to_vec()
     }
 
-    /// Takes in the other replicas' snapshots.
-    pub(super) fn learn(&self, ctx: &DecisionContext, fleet: &ActiveConfig, others: &Others) {
+    /// Takes in the encoded `LimitExchange`s that one exchange with the other replicas has brought.
+    pub(super) fn learn<'a>(
+        &self,
+        ctx: &DecisionContext,
+        fleet: &ActiveConfig,
+        others: impl Iterator<Item = (&'a ReplicaId, &'a [u8])>,
+    ) {
         let state = &mut *self.0.lock();
         let now = ctx.clock.now();
         state.coverage.note_read(ctx.clock.uptime(), now);
-        let (mut senders, mut forwarded) = (Vec::new(), Vec::new());
-        for (replica, usage) in others
-            .iter()
-            .filter(|(_, usage)| !usage.limit_exchange.is_empty())
-        {
-            let exchange = v1::LimitExchange::decode(&*usage.limit_exchange).unwrap_or_default();
+        for (replica, bytes) in others {
+            let exchange = v1::LimitExchange::decode(bytes).unwrap_or_default();
             state.coverage.learn(replica, &exchange, now);
-            senders.push(replica);
-            forwarded.push(v1::AttemptsSnapshot::decode(&*exchange.snapshots).unwrap_or_default());
-        }
-        for (sender, bytes) in state.forwarding.learn(&forwarded, now) {
-            let snapshot = v1::LimitSnapshot::decode(bytes).unwrap_or_default();
-            if let Some(pool) = state.pool(fleet, &snapshot.backend) {
-                pool.learn(senders[sender], snapshot, now);
-                let is_hot = pool.is_hot(now);
-                state.is_hot |= is_hot;
+            for snapshot in exchange.backends {
+                if let Some(pool) = state.pool(fleet, &snapshot.backend) {
+                    pool.learn(replica, snapshot, now);
+                    let is_hot = pool.is_hot(now);
+                    state.is_hot |= is_hot;
+                }
             }
         }
     }
@@ -305,17 +294,15 @@ impl ConcurrencyLimits {
             .iter()
             .filter(|(name, pool)| pool.limit.is_some() && downstream::protects(ctx, fleet, name));
         let limited = BTreeSet::from_iter(limited.map(|(name, _)| name.service().to_owned()));
+        let hot_pools = state.pools.values().filter(|pool| pool.is_hot(now)).count();
+        let pause = pace::hot_evaluations(hot_pools).saturating_sub(QUICK);
         for (name, pool) in &mut state.pools {
             let (before, was_restricted) = (pool.limit, pool.is_restricted());
-            pool.is_spared = downstream::waits_for_any(ctx, fleet, name, &limited);
-            if pool.is_due(now) {
+            if pool.is_due(pause, now) {
+                pool.is_spared = downstream::waits_for_any(ctx, fleet, name, &limited);
                 pool.decide(ctx, name, &state.coverage, now);
-                if state.forwarding.has_others()
-                    && let Some(snapshot) = pool.forward(name, now)
-                {
-                    state
-                        .forwarding
-                        .push(pool.is_hot(now), now, || snapshot.encode_to_vec());
+                if let Some(unforwarded) = &mut state.unforwarded {
+                    unforwarded.extend(pool.forward(name, now));
                 }
             }
             if was_restricted || pool.is_restricted() {
@@ -332,7 +319,7 @@ impl ConcurrencyLimits {
             }
         }
         let is_hot =
-            state.forwarding.has_others() && state.pools.values().any(|pool| pool.is_hot(now));
+            state.unforwarded.is_some() && state.pools.values().any(|pool| pool.is_hot(now));
         if !std::mem::replace(&mut state.is_hot, is_hot) && is_hot {
             ctx.shared_resources.hurry();
         }

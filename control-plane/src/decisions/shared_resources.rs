@@ -20,6 +20,7 @@ mod baselines;
 mod drains;
 mod endpoints;
 pub(super) mod exchange;
+mod forwarding;
 mod gaps;
 mod heavy_clients;
 mod load_reports;
@@ -37,7 +38,7 @@ use tokio::sync::{Notify, watch};
 use super::{DecisionContext, splits::SplitName};
 use crate::{
     aggregation::statistics::quotas::QuotaCounts,
-    state::{forwarding::REPEATED_FOR, sessions::Session},
+    state::{feed::REPEATED_FOR, sessions::Session},
     store::{REPLICA_TTL, ReplicaId},
 };
 

@@ -52,6 +52,8 @@ const ASSIGN_EVERY: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct Standbys {
     checkers: Mutex<Checkers>,
+    /// The results of the other replicas' agents.
+    others: Mutex<Vec<v1::ConnectionResults>>,
     findings: Mutex<Findings>,
 }
 
@@ -107,6 +109,11 @@ impl Standbys {
     /// Returns the results of this replica's agents, encoded for the other replicas.
     pub(crate) fn snapshot(&self, now: Timestamp) -> Vec<u8> {
         self.checkers.lock().results(now).encode_to_vec()
+    }
+
+    /// Replaces the results of the other replicas' agents.
+    pub(crate) fn set_others(&self, results: Vec<v1::ConnectionResults>) {
+        *self.others.lock() = results;
     }
 
     /// Takes the unreachable standbys that a service can do without out of its planner's input.
@@ -208,10 +215,7 @@ fn assign(
 
 fn combine(ctx: &DecisionContext, now: Timestamp) {
     let standbys = &ctx.standbys;
-    let others = ctx
-        .shared_resources
-        .of_others(|usage| v1::ConnectionResults::decode(&usage.connections[..]).ok());
-    let others = others.into_iter().map(|(_, results)| results);
+    let others = standbys.others.lock().clone().into_iter();
     let verdicts = standbys.checkers.lock().verdicts(others, now);
     let changed = standbys.findings.lock().update(verdicts, now);
     let services = changed.iter().map(|name| ServiceName::new(name.service()));

@@ -156,7 +156,7 @@ async fn outdo(ctx: &DecisionContext, brought: &AgentDecisions) {
     // may be legitimate ones that another replica has committed and this replica has not seen yet.
     let request = SyncRequest {
         read: backends.keys().cloned().collect(),
-        services: services.keys().map(|name| (name.clone(), None)).collect(),
+        services: services.keys().cloned().collect(),
         ..SyncRequest::default()
     };
     let Ok(stored) = store_calls::sync(ctx, request).await else {
@@ -175,8 +175,8 @@ async fn outdo(ctx: &DecisionContext, brought: &AgentDecisions) {
 
 /// Returns each backend or service for which an agent holds a newer decision version (`held`) than
 /// the store does (`stored`), together with the agent's version.
-fn ahead<'a, N: Ord + Clone + Into<About>, R, V>(
-    stored: &'a [Current<N, R, V>],
+fn ahead<'a, N: Ord + Clone + Into<About>, R>(
+    stored: &'a [Current<N, R>],
     held: &'a BTreeMap<N, Version>,
 ) -> impl Iterator<Item = (About, Version)> + 'a {
     stored.iter().filter_map(|ours| {

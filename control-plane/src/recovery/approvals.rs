@@ -104,7 +104,7 @@ async fn repeat(ctx: &DecisionContext, approval: &Approval) -> Option<bool> {
         .services
         .get_key_value(approval.service.as_str())?;
     let request = SyncRequest {
-        services: vec![(name.clone(), None)],
+        services: vec![name.clone()],
         ..SyncRequest::default()
     };
     let mut known = ServiceRecord::of(store_calls::sync(ctx, request).await.ok()?.services.pop()?);

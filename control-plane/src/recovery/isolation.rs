@@ -10,6 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{RecoveryContext, presence};
 use crate::{
+    decisions::records,
     state::{events, isolation::Isolation, shutdown::pause, store_calls},
     store::{EventsKept, Hint, Hints, Record, Store, SyncRequest, memory::MemoryStore},
 };
@@ -56,7 +57,7 @@ pub(super) async fn isolate(ctx: &RecoveryContext) -> Arc<Isolation> {
     ctx.isolation.send_replace(Some(isolation.clone()));
     ctx.peers
         .learn_alone(&ctx.name, presence::own(ctx, now), now);
-    evaluate_all(ctx);
+    records::take_hint(ctx, Hint::Everything).await;
     let text = format!(
         "replica {} cannot reach the store, and now decides for its own agents",
         ctx.name
@@ -93,7 +94,7 @@ async fn until_rejoined(ctx: &RecoveryContext, isolation: &Isolation) {
     while pause(ctx, CHECK_EVERY).await {
         match rejoin::attempt(ctx, isolation).await {
             Ok(()) => {
-                evaluate_all(ctx);
+                records::take_hint(ctx, Hint::Everything).await;
                 return copy_events(ctx, isolation).await;
             }
             Err(error) => tracing::debug!(%error, "this replica stays isolated"),
@@ -112,21 +113,10 @@ async fn copy_events(ctx: &RecoveryContext, isolation: &Isolation) {
     events::report_recovery(ctx, text).await;
 }
 
-/// Acts on the in-process store's change notifications, because the coordinator follows only those
+/// Acts on the in-process store's change notifications, because [`records::run`] follows only those
 /// of the shared store. Never returns.
 async fn forward_hints(ctx: &RecoveryContext, mut hints: Hints) {
     loop {
-        if hints.next().await == Hint::Everything {
-            evaluate_all(ctx);
-        }
-        ctx.new_events.send_modify(|news| *news += 1);
-    }
-}
-
-fn evaluate_all(ctx: &RecoveryContext) {
-    if let Some(config) = ctx.config() {
-        let queue = &ctx.evaluation_queue;
-        queue.urge(config.backends().map(|(name, ..)| name.clone()));
-        queue.urge_services(config.file.services.keys().cloned());
+        records::take_hint(ctx, hints.next().await).await;
     }
 }

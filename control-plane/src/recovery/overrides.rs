@@ -23,12 +23,13 @@ use fleet_rules::{
     steering::Drain,
     steering::SteeringInput,
 };
+use futures_util::{StreamExt, stream};
 use rampmeter_api::store::Order;
 
 use crate::{
     decisions::{
         DecisionContext,
-        commit::{ATTEMPTS, Attempt, BackendRecord, ServiceRecord},
+        commit::{AT_ONCE, ATTEMPTS, Attempt, BackendRecord, ServiceRecord},
     },
     state::{
         StateContext, commands,
@@ -139,16 +140,12 @@ async fn reconcile_once(ctx: &DecisionContext) -> Option<()> {
     // to the journal before they commit it again. So if another replica has a newer `Order`, this
     // replica either reads it here or fails its own compare-and-set.
     (is_isolated(ctx) || journal::catch_up(ctx).await).then_some(())?;
-    for (key, record_of) in &due {
+    let steps = due.iter().filter_map(|(key, record_of)| {
         let order = ctx.journal.lock().orders.get(key).cloned()?;
-        if let Some(mut next) = records.reconcile(ctx, &fleet, record_of, &order).await {
-            // Advance the journal record's timestamp by only 1 ms. When two copies are merged, the
-            // later timestamp wins, so any later change by an operator takes precedence over this
-            // automatic update.
-            next.time_ms = order.time_ms + 1;
-            ctx.journal.lock().orders.merge(next);
-        }
-    }
+        Some(reconcile_one(ctx, &fleet, records.take(record_of)?, order))
+    });
+    let steps = stream::iter(Vec::from_iter(steps));
+    steps.buffer_unordered(AT_ONCE).count().await;
     Some(())
 }
 
@@ -260,7 +257,7 @@ impl Records {
         for (_, record_of) in due {
             match record_of {
                 TargetRecord::Backend(name) => request.read.push(name.clone()),
-                TargetRecord::Service(name, _) => request.services.push((name.clone(), None)),
+                TargetRecord::Service(name, _) => request.services.push(name.clone()),
             }
         }
         if request.is_empty() {
@@ -279,29 +276,49 @@ impl Records {
         })
     }
 
-    /// Makes the journal's copy of one override or drain, `order`, agree with the committed state
-    /// of its backend or service. Returns the new journal record, or `None` if the journal needs no
-    /// update.
-    async fn reconcile(
-        &mut self,
-        ctx: &DecisionContext,
-        fleet: &ActiveConfig,
-        record_of: &TargetRecord,
-        order: &Order,
-    ) -> Option<Order> {
-        match record_of {
-            TargetRecord::Backend(name) => {
-                let next = reconcile_override(ctx, fleet, self.backends.remove(name)?, order).await;
-                ctx.evaluation_queue.urge([name.clone()]);
-                next
-            }
+    fn take(&mut self, record_of: &TargetRecord) -> Option<Committed> {
+        Some(match record_of {
+            TargetRecord::Backend(name) => Committed::Backend(self.backends.remove(name)?.into()),
             TargetRecord::Service(name, region) => {
-                let next =
-                    reconcile_drain(ctx, fleet, self.services.remove(name)?, region, order).await;
-                ctx.evaluation_queue.urge_services([name.clone()]);
-                next
+                Committed::Service(self.services.remove(name)?.into(), region.clone())
             }
+        })
+    }
+}
+
+/// The record that a [`TargetRecord`] names.
+enum Committed {
+    Backend(Box<BackendRecord>),
+    Service(Box<ServiceRecord>, RegionName),
+}
+
+/// Makes the journal's copy of one override or drain, `order`, agree with the committed state of its
+/// backend or service.
+async fn reconcile_one(
+    ctx: &DecisionContext,
+    fleet: &ActiveConfig,
+    known: Committed,
+    order: Order,
+) {
+    let next = match known {
+        Committed::Backend(known) => {
+            let name = known.name.clone();
+            let next = reconcile_override(ctx, fleet, *known, &order).await;
+            ctx.evaluation_queue.urge([name]);
+            next
         }
+        Committed::Service(known, region) => {
+            let name = known.name.clone();
+            let next = reconcile_drain(ctx, fleet, *known, &region, &order).await;
+            ctx.evaluation_queue.urge_services([name]);
+            next
+        }
+    };
+    if let Some(mut next) = next {
+        // When two copies are merged, the later one wins, so any later change by an operator takes
+        // precedence over this update.
+        next.time_ms = order.time_ms + 1;
+        ctx.journal.lock().orders.merge(next);
     }
 }
 

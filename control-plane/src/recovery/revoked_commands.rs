@@ -165,7 +165,7 @@ async fn stop_drill(ctx: &RecoveryContext, target: &str) -> Option<()> {
     let fleet = ctx.config()?;
     let (name, service) = fleet.file.services.get_key_value(service)?;
     let request = SyncRequest {
-        services: vec![(name.clone(), None)],
+        services: vec![name.clone()],
         ..SyncRequest::default()
     };
     let mut known = ServiceRecord::of(store_calls::sync(ctx, request).await.ok()?.services.pop()?);

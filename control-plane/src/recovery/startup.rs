@@ -106,7 +106,7 @@ async fn publish(ctx: &DecisionContext, believe_empty: bool) -> bool {
     let services = configured.file.services.keys();
     let request = SyncRequest {
         read: backends.map(|(name, ..)| name.clone()).collect(),
-        services: services.map(|name| (name.clone(), None)).collect(),
+        services: services.cloned().collect(),
         ..SyncRequest::default()
     };
     let Ok(reply) = store_calls::sync(ctx, request).await else {

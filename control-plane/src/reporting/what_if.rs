@@ -122,7 +122,7 @@ pub(crate) async fn run(ctx: Arc<ReportingContext>) {
                     .file
                     .services
                     .keys()
-                    .filter(|name| !demand::peak(&ctx.journal, name).is_empty());
+                    .filter(|name| !demand::peak(&ctx, name).is_empty());
                 let mut loss =
                     loss(ctx.as_ref(), &fleet, region, Vec::from_iter(used), false).await;
                 loss.services = Vec::new();
@@ -200,8 +200,8 @@ pub(crate) fn service_loss(
         }
     };
     let now = ctx.what_if.demand(name);
-    let peak = Some(demand::peak(&ctx.journal, name))
-        .filter(|peak| demand::total(peak) > demand::total(&now));
+    let peak =
+        Some(demand::peak(ctx, name)).filter(|peak| demand::total(peak) > demand::total(&now));
     // A measured capacity may be outdated, so drains and outage records do not use it.
     let measured = service
         .backends

@@ -90,6 +90,8 @@ pub(crate) struct Metrics {
     /// The number of reports dropped as duplicates because their sequence number had already been
     /// seen.
     pub reports_repeated: Counter,
+    /// The number of reports by endpoint and route that were not passed on to the other replicas.
+    pub reports_not_forwarded: Counter,
     /// The number of report entries that named a backend or service that is not configured.
     pub unknown_backends: Counter,
     /// The number of reported values that were implausible and have been capped.
@@ -180,6 +182,12 @@ impl Metrics {
                 "Reports dropped as duplicates because their sequence number had already been \
                  seen.",
                 &self.reports_repeated,
+            ),
+            (
+                "reports_not_forwarded",
+                "Reports by endpoint and route that the other replicas did not get, because too \
+                 many arrived at once.",
+                &self.reports_not_forwarded,
             ),
             (
                 "reports_unknown_backend",

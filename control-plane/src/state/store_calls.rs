@@ -89,6 +89,12 @@ pub(crate) async fn sync(
     Ok(reply)
 }
 
+/// Logs that the store's `key` cannot be read, at most once a minute.
+pub(crate) fn report_unreadable(ctx: &StateContext, key: String, reason: &impl ToString) {
+    let reason = reason.to_string();
+    log_unreadable(&ctx.store_history, &[Corrupt { key, reason }]);
+}
+
 /// Logs each stored record that cannot be read, at most once a minute.
 fn log_unreadable(store_history: &StoreHistory, records: &[Corrupt]) {
     if records.is_empty() {

@@ -28,11 +28,11 @@ use super::{
 
 pub(super) use self::breaker::{decode_record, encode_record};
 pub(crate) use self::field::{Entry, Field};
-pub(super) use self::service_view::{decode_service_view, encode_service_view};
+pub(crate) use self::service_view::{decode_service_view, encode_service_view};
 pub(super) use self::steering::{decode_steering, encode_steering};
 pub(super) use self::unknown::unknown_fields;
 pub(super) use self::usage::{decode_usage, encode_usage};
-pub(super) use self::view::{decode_view, encode_view};
+pub(crate) use self::view::{decode_view, encode_view};
 
 /// The reason why stored bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -98,7 +98,7 @@ records! {
 }
 
 mirror! {
-    Presence, stored::ReplicaRecord { version, agents, authority }
+    Presence, stored::ReplicaRecord { version, agents, authority, behind = behind_ms }
     write(s) { config_file: s.file.path.clone(), config_file_problem: s.file.problem.clone(), }
     read(w) { file: FileStanding { path: w.config_file.clone(), problem: w.config_file_problem.clone() }, }
 }
@@ -152,12 +152,12 @@ mirror! { subject: String => Revocation, stored::Revocation { at = at_ms, until 
 mirror! { id: String => JoinTokenUse, stored::JoinTokenUse { agents, until = until_ms } }
 mirror! { DiversionView, stored::DiversionSnapshot { backend, reason, pop, agents, moved_milli, refused_milli } }
 
-pub(super) fn encode_diversions(views: &[DiversionView]) -> Vec<u8> {
+pub(crate) fn encode_diversions(views: &[DiversionView]) -> Vec<u8> {
     let diversions = views.iter().map(Field::write).collect();
     stored::DiversionsSnapshot { diversions }.encode_to_vec()
 }
 
-pub(super) fn decode_diversions(bytes: &[u8]) -> Decoded<Vec<DiversionView>> {
+pub(crate) fn decode_diversions(bytes: &[u8]) -> Decoded<Vec<DiversionView>> {
     let all: stored::DiversionsSnapshot = parse("diversions", bytes)?;
     Field::read("diversions", all.diversions)
 }

@@ -20,11 +20,11 @@ use rampmeter_api::store::UsageSnapshot;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
-    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Current, DiversionView,
-    EventCursor, EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify,
-    Identity, JournalReply, JournalRequest, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId,
-    Store, SyncReply, SyncRequest, events::KeptEvent, identity::IdentityVotes,
-    journal::MemoryJournal, plausible, subject::Subject,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Current, EventCursor,
+    EventPage, EventQuery, EventsKept, FILES_KEPT, FeedReply, FeedRequest, HINTS_KEPT, Hint, Hints,
+    Identify, Identity, JournalReply, JournalRequest, Presence, PutConfig, REPLICA_TTL, Record,
+    ReplicaId, Store, SyncReply, SyncRequest, events::KeptEvent, feed::MemoryFeed,
+    identity::IdentityVotes, journal::MemoryJournal, plausible, subject::Subject,
 };
 
 /// The maximum number of events kept in memory across all backends. At about 1 KiB each, they take
@@ -52,7 +52,9 @@ struct State {
     backends: Table<BackendName>,
     services: Table<ServiceName>,
     replicas: BTreeMap<ReplicaId, (Timestamp, Presence)>,
-    diversions: BTreeMap<ReplicaId, (Timestamp, Vec<DiversionView>)>,
+    /// Whether a second replica has got a handle.
+    is_shared: bool,
+    feeds: BTreeMap<&'static str, MemoryFeed>,
     usage: BTreeMap<ReplicaId, (Timestamp, UsageSnapshot)>,
     config: Option<ConfigRecord>,
     access: Option<AccessRecord>,
@@ -67,12 +69,10 @@ struct State {
     appended: u64,
 }
 
-/// The stored data of all backends, or of all services: each one's committed record, and each
-/// replica's latest statistics about it (`snapshots`).
+/// The committed records of all backends, or of all services.
 #[derive(Clone)]
 struct Table<S: Subject> {
     records: BTreeMap<S, StoredRecord<S::Record>>,
-    snapshots: BTreeMap<S, BTreeMap<ReplicaId, (Timestamp, S::View)>>,
 }
 
 #[derive(Clone)]
@@ -123,6 +123,7 @@ impl MemoryStore {
 
     /// Returns a handle to the same store for another replica.
     pub fn join(&self, replica: ReplicaId) -> Self {
+        self.shared.state.lock().is_shared = true;
         Self {
             replica,
             shared: self.shared.clone(),
@@ -205,7 +206,6 @@ impl<S: Subject> Default for Table<S> {
     fn default() -> Self {
         Self {
             records: BTreeMap::new(),
-            snapshots: BTreeMap::new(),
         }
     }
 }
@@ -224,49 +224,23 @@ impl<S: Subject> Table<S> {
         }
     }
 
-    fn write(&mut self, name: &S, replica: &ReplicaId, now: Timestamp, view: S::View) {
-        let snapshot = self.snapshots.entry(name.clone()).or_default();
-        snapshot.insert(replica.clone(), (now, view));
-    }
-
-    fn drop_older(&mut self, oldest: Timestamp) {
-        self.snapshots.retain(|_, snapshot| {
-            snapshot.retain(|_, (at, _)| *at >= oldest);
-            !snapshot.is_empty()
-        });
-    }
-
-    fn current(&self, name: S, epoch: u64, reader: &ReplicaId) -> Current<S, S::Record, S::View> {
-        let record = self.records.get(&name).map(|kept| kept.record.clone());
-        let views = self.snapshots.get(&name).into_iter().flatten();
+    fn current(&self, name: S, epoch: u64) -> Current<S, S::Record> {
         Current {
             epoch,
             version: self.version(&name),
-            record,
-            others: views
-                .filter(|(replica, _)| *replica != reader)
-                .map(|(replica, (_, view))| (replica.clone(), view.clone()))
-                .collect(),
+            record: self.records.get(&name).map(|kept| kept.record.clone()),
             name,
         }
     }
 }
 
-/// The backends or services that a sync with the store reads. Each name is paired with the
-/// statistics that this replica wants to write for it, if any.
-type SyncNames<S> = Vec<(S, Option<<S as Subject>::View>)>;
-
 impl State {
     /// Restores the records that agents hold (`held`) into the store, and adds their names to
     /// `asked` so that the sync reply includes those records. Returns the change notifications to
     /// send.
-    fn adopt_all<S: Tabled>(
-        &mut self,
-        held: Vec<(S, S::Record)>,
-        asked: &mut SyncNames<S>,
-    ) -> Vec<Hint> {
+    fn adopt_all<S: Tabled>(&mut self, held: Vec<(S, S::Record)>, asked: &mut Vec<S>) -> Vec<Hint> {
         let adopt = |(name, held): (S, S::Record)| {
-            asked.push((name.clone(), None));
+            asked.push(name.clone());
             self.adopt(name, held)
         };
         held.into_iter().filter_map(adopt).collect()
@@ -323,26 +297,12 @@ impl State {
         self.services.start_epoch(epoch);
     }
 
-    /// Stores the statistics that `replica` has included in `asked`, and returns the current state
-    /// of every backend or service named there, sorted by name.
-    fn exchange<S: Tabled>(
-        &mut self,
-        asked: SyncNames<S>,
-        replica: &ReplicaId,
-        now: Timestamp,
-    ) -> Vec<Current<S, S::Record, S::View>> {
+    /// Returns the current state of every backend or service in `asked`, sorted by name.
+    fn read<S: Tabled>(&mut self, asked: Vec<S>) -> Vec<Current<S, S::Record>> {
         let epoch = self.epoch;
         let table = S::table(self);
-        let mut names = BTreeSet::new();
-        for (name, view) in asked {
-            if let Some(view) = view {
-                table.write(&name, replica, now, view);
-            }
-            names.insert(name);
-        }
-        table.drop_older(now - REPLICA_TTL);
-        let current = |name| table.current(name, epoch, replica);
-        names.into_iter().map(current).collect()
+        let names = BTreeSet::from_iter(asked).into_iter();
+        names.map(|name| table.current(name, epoch)).collect()
     }
 
     fn version(&self, revision: u64) -> Version {
@@ -393,11 +353,11 @@ impl State {
 }
 
 impl Store for MemoryStore {
-    fn sync(&self, mut request: SyncRequest) -> Answer<'_, SyncReply> {
+    fn sync(&self, request: SyncRequest) -> Answer<'_, SyncReply> {
         Box::pin(async move {
             let mut state = self.shared.state.lock();
             let now = self.now();
-            let mut backends = request.backends();
+            let mut backends = request.read;
             let mut services = request.services;
             // Restore all records that agents hold before reading anything, because restoring one
             // may raise the epoch, which is the leading part of every record's version.
@@ -409,8 +369,8 @@ impl Store for MemoryStore {
             }
             Ok(SyncReply {
                 now,
-                backends: state.exchange(backends, &self.replica, now),
-                services: state.exchange(services, &self.replica, now),
+                backends: state.read(backends),
+                services: state.read(services),
                 corrupt: Vec::new(),
             })
         })
@@ -531,15 +491,16 @@ impl Store for MemoryStore {
         })
     }
 
-    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
+    fn feed(&self, request: FeedRequest) -> Answer<'_, FeedReply> {
         Box::pin(async move {
-            let all = &mut self.shared.state.lock().diversions;
-            let now = self.now();
-            all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
-            let others = all.values().flat_map(|(_, views)| views).cloned().collect();
-            all.insert(self.replica.clone(), (now, own));
-            Ok(others)
+            let feeds = &mut self.shared.state.lock().feeds;
+            let feed = feeds.entry(request.feed).or_default();
+            Ok(feed.exchange(request, &self.replica, self.now()))
         })
+    }
+
+    fn is_shared(&self) -> bool {
+        self.shared.state.lock().is_shared
     }
 
     fn share_usage(&self, own: UsageSnapshot) -> Answer<'_, Vec<(ReplicaId, UsageSnapshot)>> {

@@ -17,6 +17,8 @@ pub struct Presence {
     /// The fingerprint of the CA that the replica signs certificates with, or an empty string if
     /// TLS is off.
     pub authority: String,
+    /// How long the replica's oldest due evaluation or unread decision has been waiting.
+    pub behind: Duration,
 }
 
 /// The status of the fleet file on a replica's disk: where the file is, and whether it is the

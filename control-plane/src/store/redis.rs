@@ -9,11 +9,10 @@
 //! |---|---|---|
 //! | `rm:{p017}:meta` | the group's clock and epoch | permanent |
 //! | `rm:{p017}:records` | committed records and their versions | permanent |
-//! | `rm:{p017}:snapshots` | replicas' snapshots, each with the time it was written | 3 s |
 //! | `rm:{p017}:events` | a stream of the group's recent events | see `EventsKept` |
 //! | `rm:{p017}:counts` | the number of events for each backend and service | permanent |
 //! | `rm:{fleet}:config`, `…:replicas`, `…:meta`, `…:events`, `…:counts` | the fleet file, the live replicas, and the fleet's own clock and events | as above |
-//! | `rm:{fleet}:diversions` | counts of requests that each replica's agents reroute or reject on their own | 3 s |
+//! | `rm:{fleet}:feed:NAME` | a stream of the replicas' statistics, or of their agents' reports | 8 s |
 //! | `rm:{fleet}:usage` | each replica's usage of resources that the fleet shares | 3 s |
 //! | `rm:{fleet}:identity` | the fleet identity | permanent |
 //! | `rm:{fleet}:earlier` | earlier fleet files, by revision | only the most recent are kept |
@@ -21,14 +20,12 @@
 //! | `rm:{fleet}:journal` | a stream of the records that replicas merge | until replicas remove them |
 //! | `rm:{fleet}:exchanges:REPLICA` | the number of times that replica has read the journal | 10 min |
 //! | `rm:{…}:hints:DB` | a pub/sub channel for each group, named after the database because channels are global | |
-//!
-//! The number of Redis commands depends on the number of backends and services and on how often
-//! replicas sync. It does not depend on the request rate or the number of agents.
 
 mod check;
 mod connection;
 mod events;
 mod faults;
+mod feed;
 mod identity;
 mod journal;
 mod link;
@@ -56,10 +53,10 @@ use self::{
     seen::SeenRecords,
 };
 use super::{
-    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Corrupt, DiversionView,
-    EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify, Identity,
-    JournalReply, JournalRequest, OpenError, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId,
-    Store, StoreError, SyncReply, SyncRequest, codec, subject::Subject,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Corrupt, EventPage,
+    EventQuery, EventsKept, FILES_KEPT, FeedReply, FeedRequest, HINTS_KEPT, Hint, Hints, Identify,
+    Identity, JournalReply, JournalRequest, OpenError, Presence, PutConfig, REPLICA_TTL, Record,
+    ReplicaId, Store, StoreError, SyncReply, SyncRequest, codec, subject::Subject,
 };
 
 pub(crate) use self::settings::{Settings, Timeouts};
@@ -318,7 +315,7 @@ impl RedisStore {
     }
 
     /// Writes `own` as this replica's entry in the fleet-wide Redis hash named `noun`, and returns
-    /// the unexpired entries of all replicas as (replica name, bytes) pairs.
+    /// the unexpired entries of the other replicas as (replica name, bytes) pairs.
     async fn share(&self, noun: &str, own: Vec<u8>) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
         let group = Group::FLEET;
         let mut call = self.scripts.heartbeat.key(group.key("meta"));
@@ -337,6 +334,7 @@ impl RedisStore {
         let own = codec::encode_presence(&presence);
         let live = self.share("replicas", own).await?;
         let mut replicas: Vec<_> = live.iter().filter_map(read_replica).collect();
+        replicas.push((self.replica.clone(), presence));
         replicas.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(replicas)
     }
@@ -468,16 +466,12 @@ impl Store for RedisStore {
         Box::pin(self.beat(presence))
     }
 
-    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
-        Box::pin(async move {
-            let own = codec::encode_diversions(&own);
-            let live = self.share("diversions", own).await?.into_iter();
-            let others = live.filter(|(name, _)| name != self.replica.as_str().as_bytes());
-            // Skip a replica's counts of rerouted and rejected requests if they cannot be decoded.
-            // This is harmless because the counts are only for display.
-            let views = others.filter_map(|(_, bytes)| codec::decode_diversions(&bytes).ok());
-            Ok(views.flatten().collect())
-        })
+    fn feed(&self, request: FeedRequest) -> Answer<'_, FeedReply> {
+        Box::pin(self.exchange_feed(request))
+    }
+
+    fn is_shared(&self) -> bool {
+        true
     }
 
     fn share_usage(&self, own: UsageSnapshot) -> Answer<'_, Vec<(ReplicaId, UsageSnapshot)>> {
@@ -488,7 +482,7 @@ impl Store for RedisStore {
                 let name = ReplicaId::new(str::from_utf8(name).ok()?);
                 Some((name, codec::decode_usage(bytes).ok()?))
             });
-            Ok(all.filter(|(name, _)| *name != self.replica).collect())
+            Ok(all.collect())
         })
     }
 

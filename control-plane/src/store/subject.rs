@@ -1,5 +1,5 @@
 //! Abstracts over the two things that the store keeps records of: backends and services. The two
-//! differ only in the types of their records and statistics, so each store implementation is
+//! differ only in the types of their records, so each store implementation is
 //! written once for any [`Subject`].
 
 use std::fmt;
@@ -11,7 +11,7 @@ use fleet_rules::{
 use rampmeter_api::store as stored;
 
 use super::{
-    Record, ReplicaView, ServiceView,
+    Record,
     codec::{self, Unreadable},
 };
 
@@ -66,12 +66,10 @@ impl From<ServiceName> for About {
 }
 
 /// The name of a backend or service. Under each name, the store keeps one record that all replicas
-/// share, and a snapshot of statistics from each replica.
+/// share.
 pub(super) trait Subject: Clone + Ord + Into<About> + Send {
     /// The type of the record that all replicas share through the store.
     type Record: Clone + PartialEq + Send;
-    /// The type of the statistics that one replica shares about its own agents.
-    type View: Clone + Send;
 
     fn version(record: &Self::Record) -> Version;
     fn set_version(record: &mut Self::Record, version: Version);
@@ -82,14 +80,10 @@ pub(super) trait Subject: Clone + Ord + Into<About> + Send {
     /// Returns the raw bytes of those fields in an encoded record that only a later version of
     /// Rampmeter understands.
     fn unknown_fields(bytes: &[u8]) -> Vec<u8>;
-
-    fn encode_view(view: &Self::View) -> Vec<u8>;
-    fn decode_view(bytes: &[u8]) -> Result<Self::View, Unreadable>;
 }
 
 impl Subject for BackendName {
     type Record = Record;
-    type View = ReplicaView;
 
     fn version(record: &Record) -> Version {
         record.breaker.version
@@ -110,19 +104,10 @@ impl Subject for BackendName {
     fn unknown_fields(bytes: &[u8]) -> Vec<u8> {
         codec::unknown_fields::<stored::BackendRecord>(bytes)
     }
-
-    fn encode_view(view: &ReplicaView) -> Vec<u8> {
-        codec::encode_view(view)
-    }
-
-    fn decode_view(bytes: &[u8]) -> Result<ReplicaView, Unreadable> {
-        codec::decode_view(bytes)
-    }
 }
 
 impl Subject for ServiceName {
     type Record = Steering;
-    type View = ServiceView;
 
     fn version(record: &Steering) -> Version {
         record.version
@@ -142,13 +127,5 @@ impl Subject for ServiceName {
 
     fn unknown_fields(bytes: &[u8]) -> Vec<u8> {
         codec::unknown_fields::<stored::ServiceRecord>(bytes)
-    }
-
-    fn encode_view(view: &ServiceView) -> Vec<u8> {
-        codec::encode_service_view(view)
-    }
-
-    fn decode_view(bytes: &[u8]) -> Result<ServiceView, Unreadable> {
-        codec::decode_service_view(bytes)
     }
 }

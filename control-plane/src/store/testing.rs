@@ -3,12 +3,9 @@
 pub(super) mod contract;
 mod sample;
 
-use fleet_rules::{
-    AgentId, BackendName, Breaker, Circuit, Counts, FleetView, Mix, PopId, PopView, Timestamp,
-    Version, Window,
-};
+use fleet_rules::{AgentId, BackendName, Breaker, Circuit, Mix, Timestamp, Version};
 
-use super::{Record, ReplicaView, Store, StoreError, SyncReply, SyncRequest};
+use super::{Record, Store, StoreError, SyncReply, SyncRequest};
 
 pub(super) use self::sample::{Sample, State, marked};
 
@@ -52,34 +49,6 @@ pub(super) fn until(record: &Record) -> u64 {
     }
 }
 
-/// Returns one replica's statistics for a backend that has received the given number of requests.
-pub(super) fn view(requests: u64) -> ReplicaView {
-    let mut total = Window::default();
-    let counts = Counts {
-        requests,
-        ..Counts::default()
-    };
-    total.record(Timestamp::from_millis(1_000), counts);
-    let pop = PopView {
-        pop: PopId::new("fra1").expect("a POP's name"),
-        agents: 1,
-        total,
-        worst: Vec::new(),
-        heard: Timestamp::from_millis(1_500),
-        partly_heard: Timestamp::from_millis(1_600),
-        connected: 0,
-        failures: fleet_rules::FailureCounts::default(),
-        accused: Vec::new(),
-    };
-    ReplicaView {
-        fleet: FleetView {
-            pops: vec![pop],
-            ..FleetView::default()
-        },
-        ..ReplicaView::default()
-    }
-}
-
 pub(super) fn agent(name: &str) -> AgentId {
     AgentId::new(name).expect("an agent's name")
 }
@@ -97,7 +66,7 @@ pub(super) async fn try_read<S: Sample>(
     store: &dyn Store,
     name: &S,
 ) -> Result<State<S>, StoreError> {
-    let request = S::request(vec![(name.clone(), None)], vec![]);
+    let request = S::request(vec![name.clone()], vec![]);
     let mut found = S::found(store.sync(request).await?);
     assert_eq!(found.len(), 1, "asked for one");
     Ok(found.remove(0))

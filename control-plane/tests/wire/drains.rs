@@ -15,7 +15,7 @@ fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-fn drain(region: &str) -> v1::DrainRegionRequest {
+pub(crate) fn drain(region: &str) -> v1::DrainRegionRequest {
     v1::DrainRegionRequest {
         region: region.into(),
         service: String::new(),

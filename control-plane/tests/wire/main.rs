@@ -12,6 +12,7 @@ mod drills;
 mod fleets;
 mod harness;
 mod loops;
+mod many;
 mod older;
 mod operators;
 mod owners;

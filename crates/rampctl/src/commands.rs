@@ -21,7 +21,9 @@ mod validate;
 use std::{io::Write, pin::Pin, time::SystemTime};
 
 use crate::{
-    cli::{Candidate, Cli, Command, Drill, Output, PlanAction, Token, command_line},
+    cli::{
+        Candidate, Cli, Command, Drill, Endpoint, Output, PlanAction, Split, Token, command_line,
+    },
     client::Client,
     failure::Failure,
     follow,
@@ -176,6 +178,7 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
     identity::use_local_pki(&mut proof)?;
     let client = &Client::connect(&cli.control_plane, cli.timeout, proof.clone()).await?;
     let output = cli.output;
+    let changes = is_change(&cli.command);
     let result = match cli.command {
         // The status already lists the notices among its problems.
         Command::Status => return read::show_status(client, output, io).await,
@@ -304,5 +307,29 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
         | Command::Authority(_)
         | Command::Logout => Ok(()),
     };
+    let result = result.map_err(|failure| {
+        if changes {
+            failure.of_change()
+        } else {
+            failure
+        }
+    });
     result.and(io.warn_of_notices(client))
+}
+
+/// Returns whether `command` steers the fleet. `apply` and `revoke` explain their own timeouts.
+fn is_change(command: &Command) -> bool {
+    match command {
+        Command::Plan(plan) => plan.action.is_some(),
+        Command::Rollout { action, .. } => action.is_some(),
+        Command::Split(split) => !matches!(split, Split::List),
+        Command::Primary(primary) => primary.region.is_some() || primary.home,
+        Command::Endpoint(endpoint) => !matches!(endpoint, Endpoint::List),
+        Command::Override(_)
+        | Command::Drain(_)
+        | Command::Undrain(_)
+        | Command::Drill(Drill::Failover(_) | Drill::Stop { .. })
+        | Command::Candidate(Candidate::Set { .. } | Candidate::Drop(_)) => true,
+        _ => false,
+    }
 }

@@ -7,6 +7,8 @@ use rampmeter_api::BREAK_GLASS_KEY;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+const TIMED_OUT: &str = "no response within --timeout";
+
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
@@ -20,6 +22,15 @@ pub enum Failure {
         address: String,
         /// The reason why the connection or call failed.
         reason: String,
+    },
+    /// A command that changes something was sent, but no response came in time.
+    #[error(
+        "no response from {address} within --timeout, so the outcome is unknown\nthe command may \
+         still finish: `rampctl events` shows what was done"
+    )]
+    OutcomeUnknown {
+        /// The address of the control plane.
+        address: String,
     },
     /// The requested object does not exist.
     #[error("{0}")]
@@ -74,7 +85,7 @@ impl Failure {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Server { .. } | Self::File { .. } => 1,
-            Self::Unreachable { .. } | Self::LeftAlone { .. } => 3,
+            Self::Unreachable { .. } | Self::OutcomeUnknown { .. } | Self::LeftAlone { .. } => 3,
             Self::NotFound(_) => 4,
             Self::Refused(_) | Self::NeedsBreakGlass { .. } => 5,
             Self::NotPassed(_) => 6,
@@ -89,6 +100,16 @@ impl Failure {
     /// as `head` does. rampctl prints no error message in that case.
     pub fn is_closed_pipe(&self) -> bool {
         matches!(self, Self::Print(error) if error.kind() == io::ErrorKind::BrokenPipe)
+    }
+
+    /// Returns this failure as that of a command that changes something.
+    pub(crate) fn of_change(self) -> Self {
+        match self {
+            Self::Unreachable { address, reason } if reason == TIMED_OUT => {
+                Self::OutcomeUnknown { address }
+            }
+            other => other,
+        }
     }
 
     /// Converts the error status of a call to the control plane at `address` into a failure.
@@ -110,7 +131,7 @@ impl Failure {
             // tonic reports the expiry of rampctl's own deadline as CANCELLED.
             Code::DeadlineExceeded | Code::Cancelled if !is_foreign(status) => Self::Unreachable {
                 address: address.to_owned(),
-                reason: "no response within --timeout".to_owned(),
+                reason: TIMED_OUT.to_owned(),
             },
             Code::Unavailable if is_foreign(status) => Self::Unreachable {
                 address: address.to_owned(),

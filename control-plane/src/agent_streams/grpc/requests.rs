@@ -16,7 +16,7 @@ use super::{Inbound, PREFIX};
 
 /// The maximum size, in bytes, of a message from an agent. The limit is large because an agent's
 /// first message (`Hello`) carries all of the decisions that the agent holds.
-const MESSAGE_LIMIT: usize = 4 << 20;
+pub(super) const MESSAGE_LIMIT: usize = 4 << 20;
 
 /// Decodes a request body as a stream of agent messages. The stream must not be polled after an
 /// error.

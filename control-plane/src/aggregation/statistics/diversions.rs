@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rampmeter_api::v1;
 
 use super::{Intake, SPAN, seconds};
-use crate::store::{DiversionView, REPLICA_TTL};
+use crate::store::DiversionView;
 
 /// The maximum number of rerouted or rejected requests that one agent may report per second for one
 /// backend and reason. It equals the limit on reported request outcomes.
@@ -31,9 +31,8 @@ const MAX_SHARED: usize = 2000;
 #[derive(Debug, Default)]
 pub(crate) struct Diversions {
     own: Mutex<HashMap<BackendName, Groups>>,
-    /// When the other replicas' rates of rerouted and rejected requests were read from the store,
-    /// and those rates.
-    others: Mutex<(Timestamp, Vec<DiversionView>)>,
+    /// The other replicas' rates.
+    others: Mutex<Vec<DiversionView>>,
 }
 
 type Groups = BTreeMap<(v1::DiversionReason, PopId), Group>;
@@ -110,10 +109,9 @@ impl Diversions {
         views
     }
 
-    /// Caches the other replicas' rates of rerouted and rejected requests. The cached rates expire
-    /// after the same time as they would in the store.
-    pub(crate) fn set_others(&self, views: Vec<DiversionView>, now: Timestamp) {
-        *self.others.lock() = (now, views);
+    /// Replaces the other replicas' rates.
+    pub(crate) fn set_others(&self, views: Vec<DiversionView>) {
+        *self.others.lock() = views;
     }
 
     /// Returns the rerouted and rejected request rates of one backend, from all replicas.
@@ -124,20 +122,15 @@ impl Diversions {
             .get_mut(name)
             .map(|groups| view(name, groups, now));
         let mut views = own.unwrap_or_default();
-        let (read, others) = &*self.others.lock();
-        if now.since(*read) <= REPLICA_TTL {
-            views.extend(others.iter().filter(|view| view.backend == *name).cloned());
-        }
+        let others = self.others.lock();
+        views.extend(others.iter().filter(|view| view.backend == *name).cloned());
         views
     }
 
     /// Returns the rerouted and rejected request rates of all backends, from all replicas.
     pub(crate) fn all(&self, now: Timestamp) -> Vec<DiversionView> {
         let mut views = self.own(now);
-        let (read, others) = &*self.others.lock();
-        if now.since(*read) <= REPLICA_TTL {
-            views.extend_from_slice(others);
-        }
+        views.extend_from_slice(&self.others.lock());
         views
     }
 

@@ -41,12 +41,8 @@ fn all_replicas_count_each_failure_once_and_know_who_saw_it() {
     let replicas = [(); 2].map(|()| FleetTraffic::default());
     let exchange = || {
         for (from, to) in [(0, 1), (1, 0)] {
-            let usage = UsageSnapshot {
-                attempts: replicas[from].snapshot(true, NOW),
-                ..Default::default()
-            };
-            let older = (ReplicaId::new("older"), UsageSnapshot::default());
-            replicas[to].learn(&fleet(), &[(ReplicaId::new("other"), usage), older], NOW);
+            let reports = replicas[from].take_unforwarded(true, NOW).reports;
+            replicas[to].learn(&fleet(), &reports, NOW);
         }
     };
     exchange();

@@ -228,11 +228,12 @@ impl Pool {
         Some(snapshot)
     }
 
-    /// Returns whether a decision is due: always while the backend [is hot](Self::is_hot), and otherwise once
-    /// per regular report interval.
-    pub(super) fn is_due(&self, now: Timestamp) -> bool {
+    /// Returns whether a decision is due: always while the backend is restricted, after `pause` while it
+    /// [is hot](Self::is_hot), and otherwise once per regular report interval.
+    pub(super) fn is_due(&self, pause: Duration, now: Timestamp) -> bool {
         let is_idle = self.users.0.is_empty() && self.peers.is_empty();
-        self.is_restricted() || (!is_idle && (self.is_hot(now) || now.since(self.decided) >= CALM))
+        let pause = if self.is_hot(now) { pause } else { CALM };
+        self.is_restricted() || (!is_idle && now.since(self.decided) >= pause)
     }
 
     /// Recomputes the backend's concurrency limit and cap.

@@ -1,17 +1,18 @@
 //! Runs one backend's controller: gathers its statistics, then commits and publishes its decisions.
 //! The rules themselves are all in [`fleet_rules::controller`].
 
-pub(super) mod surroundings;
-
-use std::time::Duration;
+mod surroundings;
 
 use fleet_rules::{
     BackendName, Evidence, Timestamp, TrialLease, breaker::BreakerEvent, queue::QueueState,
 };
-use tokio::time::Instant;
 
 use self::surroundings::BackendSurroundings;
-use super::{Coordinator, HOT, memory::RecentEvents, policy};
+use super::{
+    HOT,
+    evaluation::{Evaluation, Next, Views, Wait},
+    memory::RecentEvents,
+};
 use crate::{
     aggregation::{report_requests, snapshots::BackendSnapshot},
     decisions::{
@@ -19,27 +20,26 @@ use crate::{
         commit::{Attempt, BackendRecord},
         downstream, leader,
     },
-    state::{StateContext, clock::jitter, config::ActiveConfig, events, sessions::TrialGrant},
-    store::{BackendState, ReplicaView, StoreError},
+    state::{StateContext, clock::jitter, events, sessions::TrialGrant},
+    store::{ReplicaView, StoreError},
 };
 
-impl Coordinator {
-    /// Evaluates one backend and commits its decisions. Returns the time until its next evaluation.
+impl Evaluation {
+    /// Evaluates one backend and commits its decisions. Returns when its next evaluation is due.
     pub(super) async fn decide(
         &mut self,
-        state: BackendState,
-        fleet: &ActiveConfig,
-    ) -> Result<Duration, StoreError> {
-        let name = &state.name.clone();
-        let figures = self.figures(&state);
-        let throttles = self.throttles(&state);
-        self.judge_endpoints(&state, fleet, &figures).await;
-        let ctx = &self.ctx;
-        let mut record = BackendRecord::of(state);
+        mut record: BackendRecord,
+        views: Views<BackendName, ReplicaView>,
+    ) -> Result<Wait, StoreError> {
+        let name = &views.name;
+        let figures = self.figures(&views);
+        let throttles = self.throttles(&views);
+        self.judge_endpoints(&views, &figures).await;
+        let (ctx, fleet) = (&self.ctx, &*self.fleet);
         let others = alternatives::of(ctx.as_ref(), fleet, name, &record.breaker);
-        let memory = self.memory.entry(name.clone()).or_default();
+        let memory = self.memory.backends.entry(name.clone()).or_default();
         let mut now = ctx.clock.now();
-        let configured = policy(fleet, name);
+        let configured = &fleet.file.service(name.service()).breaker;
         let policy = &*memory.controller.policy_for(
             configured,
             &others,
@@ -70,9 +70,9 @@ impl Coordinator {
         observed.needs_share = ctx.concurrency_limits.needs_share(name, now);
         observed.elsewhere = others.elsewhere;
         observed.fails_for_callee = downstream::fails_for_callee(ctx.as_ref(), fleet, name);
-        observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
+        observed.own_view = views.own.as_ref().map(|own| &own.fleet);
         observed.check_interval = around.check_interval();
-        observed.idle_interval = figures.is_idle().then_some(self.idle);
+        observed.idle_interval = figures.is_idle().then_some(self.circumstances.idle);
         let recent = &mut memory.recent_events;
 
         let mut evaluate = memory.controller.evaluate(&observed, policy);
@@ -105,7 +105,7 @@ impl Coordinator {
 
         // The backend's request queue is measured only from this replica's agents, so scale the
         // measurement up to the whole fleet's demand.
-        let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
+        let own_demand = views.own.as_ref().map_or(0, |own| own.demand_milli);
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
         ctx.snapshots.show_queue(name, memory.queue);
@@ -121,7 +121,7 @@ impl Coordinator {
         ctx.candidates
             .evaluate(ctx.as_ref(), &record.breaker, name, &figures);
         if conclusion.is_about_to_open {
-            self.due.hurry(name, Instant::now());
+            self.next.push(Next::Hurried(name.clone()));
         }
         let seen = BackendSnapshot {
             breaker: record.breaker,
@@ -133,45 +133,44 @@ impl Coordinator {
         ctx.snapshots.show(name, seen);
         // Evaluate more often while traffic fails over to this region, because it may become
         // overloaded at any moment.
-        Ok(if others.elsewhere.sends_callers {
+        let time = if others.elsewhere.sends_callers {
             conclusion.next_evaluation.min(HOT)
         } else {
             conclusion.next_evaluation
-        })
+        };
+        let deadline = conclusion.wake_at;
+        Ok(Wait { time, deadline })
     }
 
     pub(super) fn queue(&self, name: &BackendName) -> QueueState {
-        self.memory.get(name).map(|m| m.queue).unwrap_or_default()
+        let memory = self.memory.backends.get(name);
+        memory.map(|memory| memory.queue).unwrap_or_default()
     }
 
     /// Returns whether this replica sets a backend's throttle. The throttle is derived from the
     /// concurrency limit while there is one, so the limit's leader then sets both.
-    fn throttles(&self, state: &BackendState) -> bool {
-        let leads = self.ctx.concurrency_limits.leads(&state.name);
+    fn throttles(&self, views: &Views<BackendName, ReplicaView>) -> bool {
+        let leads = self.ctx.concurrency_limits.leads(&views.name);
         leads.unwrap_or_else(|| {
-            let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
-            let own = (
-                &self.ctx.name,
-                own.map_or(0.0, |view| view.demand_milli as f64),
-            );
-            let others = state
-                .others
-                .iter()
-                .map(|(id, view)| (id, view.demand_milli as f64));
+            let demand = |view: &ReplicaView| view.demand_milli as f64;
+            let own = (&self.ctx.name, views.own.as_ref().map_or(0.0, demand));
+            let others = views.others.iter().map(|(id, view)| (id, demand(view)));
             leader::choose(others.chain([own])) == Some(own.0)
         })
     }
 
     /// Sums a backend's statistics over all replicas, and adds the counts of known, reporting and
     /// connected agents.
-    fn figures(&mut self, state: &BackendState) -> ReplicaView {
-        let own = self.memory.get(&state.name).and_then(|m| m.view.clone());
-        let others = state.others.iter().map(|(_, view)| view.clone());
-        let mut figures: ReplicaView = own.into_iter().chain(others).sum();
+    fn figures(&self, views: &Views<BackendName, ReplicaView>) -> ReplicaView {
+        let others = views.others.iter().map(|(_, view)| view);
+        let mut figures: ReplicaView = views.own.iter().chain(others).cloned().sum();
         let (known, reporting) = self.ctx.peers.coverage(self.ctx.clock.now());
         figures.fleet.agents_known = known;
         figures.fleet.agents_reporting = reporting;
-        self.count_agents(&mut figures);
+        let population = &self.circumstances.population;
+        for pop in &mut figures.fleet.pops {
+            pop.connected = population.get(&pop.pop).copied().unwrap_or_default();
+        }
         figures
     }
 }

@@ -3,38 +3,37 @@
 use std::collections::BTreeMap;
 
 use fleet_rules::{
-    AgentId,
+    AgentId, BackendName,
     probing::{Unhealthy, partly_unhealthy},
 };
 use rampmeter_api::v1;
 
-use super::Coordinator;
+use super::evaluation::{Evaluation, Views};
 use crate::{
     decisions::health_checks,
-    state::{config::ActiveConfig, events},
-    store::{BackendState, EndpointView, ReplicaId, ReplicaView},
+    state::events,
+    store::{EndpointView, ReplicaId, ReplicaView},
 };
 
 /// Maps each unhealthy endpoint of a backend to the POPs from which its health checks fail.
 pub(super) type EndpointHealth = BTreeMap<String, Unhealthy>;
 
-impl Coordinator {
+impl Evaluation {
     /// Merges all replicas' health check results for a backend, sends any changes to agents, and
     /// records them as events. The first message is sent only once every endpoint has a result or
     /// some endpoint is unhealthy. Until then, agents keep the health state that they had before
     /// this replica restarted.
     pub(super) async fn judge_endpoints(
         &mut self,
-        state: &BackendState,
-        fleet: &ActiveConfig,
+        state: &Views<BackendName, ReplicaView>,
         figures: &ReplicaView,
     ) {
-        let name = &state.name;
+        let (name, fleet) = (&state.name, &self.fleet);
         let mut health = health_checks::unhealthy(&fleet.file, name, figures);
         for endpoint in health_checks::partly_failing(figures).into_keys() {
             health.insert(partly_unhealthy(endpoint), Unhealthy::Everywhere);
         }
-        let memory = self.memory.entry(name.clone()).or_default();
+        let memory = self.memory.backends.entry(name.clone()).or_default();
         let complete = health_checks::is_complete(&fleet.file, name, figures);
         if memory.health.is_none() && health.is_empty() && !complete {
             return;
@@ -70,12 +69,9 @@ impl Coordinator {
     /// Returns whether this replica should record the event for a change in an endpoint's health.
     /// Every replica sees the change, so one is chosen to avoid duplicates: the replica whose name
     /// sorts first among those whose agents check the endpoint.
-    fn writes_event(&self, state: &BackendState, endpoint: &str) -> bool {
+    fn writes_event(&self, state: &Views<BackendName, ReplicaView>, endpoint: &str) -> bool {
         let probes = |view: &ReplicaView| view.endpoints.iter().any(|v| v.endpoint == endpoint);
-        let memory = self.memory.get(&state.name);
-        let own = memory
-            .and_then(|m| m.view.as_ref())
-            .filter(|view| probes(view));
+        let own = state.own.as_ref().filter(|view| probes(view));
         let others = state.others.iter().filter(|(_, view)| probes(view));
         let probing = others
             .map(|(name, _)| name)

@@ -6,7 +6,7 @@ mod demand_floor;
 mod regions;
 mod unseen_demand;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use fleet_config::model::Service;
 use fleet_rules::{
@@ -17,21 +17,24 @@ use fleet_rules::{
     rules::{Exception, Mechanism},
     steering::{Drill, DrillState, Observed, SteeringInput, SteeringSettings, SteeringStep},
 };
-use tokio::time::Instant;
 
 use self::{bursts::BurstFilter, demand_floor::DemandFloor, regions::Regions};
-use super::{CALM, Coordinator, HOT, SPACING, breakers::surroundings::Population};
+use super::{
+    CALM, HOT,
+    circumstances::Circumstances,
+    evaluation::{Evaluation, Next, Wait},
+};
 use crate::{
     decisions::{
         DecisionContext,
         commit::{ATTEMPTS, Attempt, ServiceRecord},
-        drills, write_regions,
+        drills, records, write_regions,
     },
     state::{
         config::{self, ActiveConfig},
         store_calls,
     },
-    store::{ServiceState, ServiceView, StoreError},
+    store::{ServiceView, StoreError},
 };
 
 /// The largest relative change in a service's demand between two evaluations that still counts as
@@ -47,8 +50,8 @@ const HOME: f64 = 0.99;
 pub(super) struct ServiceSteering {
     /// The service's failover state and its version, as last read from the store.
     known: ServiceRecord,
-    /// The other replicas' statistics for the service, summed.
-    others: ServiceView,
+    /// The version of the newest record whose author cannot have known more about the breakers than this replica.
+    checked: Option<Version>,
     /// The version of each region's breaker when the failover plan was last computed. A different
     /// version means that the plan must be recomputed.
     breakers: BTreeMap<RegionName, Version>,
@@ -61,33 +64,32 @@ pub(super) struct ServiceSteering {
     bursts: BurstFilter,
 }
 
-impl Coordinator {
-    /// Returns this replica's statistics for the `due` services, to send to the store in a sync.
-    pub(super) fn request_services(
-        &mut self,
-        due: &[ServiceName],
-        fleet: &ActiveConfig,
-    ) -> Vec<(ServiceName, Option<ServiceView>)> {
-        let view = |name: &ServiceName| (name.clone(), own_view(self.ctx.as_ref(), name, fleet));
-        let views: Vec<_> = due.iter().map(view).collect();
-        self.views = views.iter().cloned().collect();
-        views
+impl Evaluation {
+    /// Returns this replica's statistics for the service, or `None` if it has had no activity.
+    pub(super) fn own_service_view(&self) -> Option<ServiceView> {
+        own_view(&self.ctx, &self.service.name, &self.fleet)
     }
 
-    /// Updates this replica's copy of a service's failover state, its quotas and the other
-    /// replicas' statistics for it, from the store's response.
-    pub(super) fn update_service(&mut self, state: ServiceState, fleet: &ActiveConfig) {
-        let Some(service) = fleet.file.services.get(&state.name) else {
-            return;
-        };
+    /// Takes in the service's record and the other replicas' quotas, and returns the sum of their statistics.
+    fn update_service(&mut self, known: ServiceRecord, service: &Service) -> ServiceView {
+        let others = &self.service.others;
         if service.quota.is_some() {
-            let quotas = state.others.iter().map(|(id, view)| (id, &view.quotas));
-            self.ctx.quotas.learn(&state.name, quotas);
+            let quotas = others.iter().map(|(id, view)| (id, &view.quotas));
+            self.ctx.quotas.learn(&known.name, quotas);
         }
+        let held = match &mut self.memory.steering {
+            Some(held) => {
+                held.known = known;
+                held
+            }
+            none => none.insert(ServiceSteering::new(known)),
+        };
+        let replicas = others.iter().map(|(id, _)| id.clone()).collect();
+        held.floor.follow_replicas(replicas, self.ctx.clock.now());
         // Scale down each other replica's statistics by the share of its agents that have since
         // moved to this replica. Otherwise those agents would be counted twice.
-        let (_, moved) = &self.moved;
-        let others = state.others.iter().map(|(replica, view)| {
+        let moved = &self.circumstances.moved;
+        let others = others.iter().map(|(replica, view)| {
             let left = 1.0 - moved.get(replica).copied().unwrap_or_default();
             let mut view = view.clone();
             for demand in view.origins.values_mut() {
@@ -95,83 +97,62 @@ impl Coordinator {
             }
             view
         });
-        let others: ServiceView = others.sum();
-        let replicas = state.others.iter().map(|(id, _)| id.clone()).collect();
-        let known = ServiceRecord::of(state);
-        known.announce(self.ctx.as_ref());
-        let name = known.name.clone();
-        match self.services.get_mut(&name) {
-            Some(held) => {
-                held.known = known;
-                held.others = others;
-                held.floor.follow_replicas(replicas, self.ctx.clock.now());
-            }
-            None => {
-                self.services
-                    .insert(name, ServiceSteering::new(known, others));
-            }
-        }
+        others.sum()
     }
 
-    /// Returns the backend's service if its failover plan must be recomputed, because the backend's
-    /// breaker has changed since the plan was made.
-    pub(super) fn unsettled(&self, backend: &BackendName) -> Option<ServiceName> {
-        let (name, held) = self.services.get_key_value(backend.service())?;
-        let seen = self.ctx.snapshots.get(backend)?;
-        let decided = held.breakers.get(backend.region());
-        (decided != Some(&seen.breaker.version)).then(|| name.clone())
+    /// Returns whether the failover plan must be recomputed, because the backend's breaker has changed since
+    /// the plan was made.
+    pub(super) fn is_unsettled_by(&self, backend: &BackendName) -> bool {
+        let held = self.memory.steering.as_ref();
+        held.zip(self.ctx.snapshots.get(backend))
+            .is_some_and(|(held, seen)| {
+                held.breakers.get(backend.region()) != Some(&seen.breaker.version)
+            })
     }
 
     /// Returns whether requests are queueing at any region of the service. If so, failed-over
     /// traffic should return to its own region immediately.
-    fn is_any_region_full(&self, name: &ServiceName, fleet: &ActiveConfig) -> bool {
-        let service = fleet.file.services.get(name);
-        let mut backends = service.iter().flat_map(|service| service.backends.values());
+    fn is_any_region_full(&self, service: &Service) -> bool {
+        let mut backends = service.backends.values();
         backends.any(|backend| self.queue(&backend.name).is_full)
     }
 
     /// Returns whether the measured demand may lack some agents, because their replica has disappeared,
     /// they have just moved to this replica, or their replica has not yet returned to the store.
     fn may_miss_agents(&self) -> bool {
-        let (_, moved) = &self.moved;
+        let moved = &self.circumstances.moved;
         self.ctx.peers.has_missing()
             || moved.values().any(|share| *share > 0.0)
             || store_calls::has_just_recovered(self.ctx.as_ref())
     }
 
-    /// Evaluates one service and commits its failover plan. Returns the time until the service's
-    /// next evaluation.
-    pub(super) async fn steer(
-        &mut self,
-        name: &ServiceName,
-        fleet: &ActiveConfig,
-    ) -> Result<Duration, StoreError> {
+    /// Evaluates the service and commits its failover plan. Returns when its next evaluation is due.
+    pub(super) async fn steer(&mut self) -> Result<Wait, StoreError> {
+        let (ctx, fleet) = (self.ctx.clone(), &self.fleet.clone());
+        let name = &self.service.name.clone();
+        let service = fleet.file.service(name.as_str());
+        let Some(known) = ctx.records.service(name) else {
+            return Ok(self.await_record(name.clone().into()));
+        };
+        let others = self.update_service(known, service);
         // Compute no failover plan until agents have had time to reconnect at start-up. Agents keep
         // copies of operators' region drains and may restore them if the store has lost its data.
         // The first plan must respect those drains.
-        if !*self.ctx.settled.borrow() {
-            return Ok(HOT);
+        if !*ctx.settled.borrow() {
+            return Ok(HOT.into());
         }
-        // Compute no failover plan while the stored breaker state of any of the service's backends
-        // cannot be read.
-        if self
-            .unread
-            .iter()
-            .any(|backend| backend.service() == name.as_str())
-        {
-            return Ok(CALM);
+        let mut backends = service.backends.values().map(|backend| &backend.name);
+        if let Some(unread) = backends.find(|name| !ctx.records.has_backend(name)) {
+            return Ok(self.await_record(unread.clone().into()));
         }
-        let ctx = self.ctx.clone();
-        let is_full = self.is_any_region_full(name, fleet);
+        let is_full = self.is_any_region_full(service);
         let may_miss_agents = self.may_miss_agents();
-        let own = self.views.remove(name);
-        let own = own.unwrap_or_else(|| own_view(ctx.as_ref(), name, fleet));
-        let (Some(service), Some(held)) =
-            (fleet.file.services.get(name), self.services.get_mut(name))
-        else {
-            return Ok(SPACING);
+        let own = self.service.own.take();
+        let own = own.or_else(|| self.own_service_view());
+        let Some(held) = &mut self.memory.steering else {
+            return Ok(CALM.into());
         };
-        let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
+        let figures: ServiceView = own.into_iter().chain([others]).sum();
         ctx.snapshots.services.show_figures(name, figures.clone());
         let mut settings = config::settings(service);
         // Return failed-over traffic to its own region at once, rather than gradually, if any
@@ -188,7 +169,7 @@ impl Coordinator {
         if is_default && let Some(rate) = regions.failback_after_short_outage() {
             settings.failback_per_second = settings.failback_per_second.max(rate);
         }
-        let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.population);
+        let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.circumstances);
         held.learn(&regions);
         let now = ctx.clock.now();
         if may_miss_agents && Mechanism::DemandFloor.decides() {
@@ -228,7 +209,9 @@ impl Coordinator {
             is_excess && Exception::Burst.decides(),
             now,
         );
-        let step = held.decide(ctx.as_ref(), &settings, &observed).await?;
+        let step = held
+            .decide(&ctx, fleet, &settings, (&regions, &observed))
+            .await?;
         held.breakers = regions.versions();
         let demand = figures.demand().total();
         let before = std::mem::replace(&mut held.demand, demand);
@@ -238,36 +221,35 @@ impl Coordinator {
         if rehearsed {
             // Evaluate the service's backends frequently during a failover drill (a simulated
             // outage), so that the drill's abort conditions are checked in time.
-            let next = Instant::now() + HOT;
             for backend in service.backends.values() {
-                self.due.at(backend.name.clone(), next);
+                let next = Next::Extra(backend.name.clone(), self.circumstances.hot);
+                self.next.push(next);
             }
         } else if let Some(drill) = &steering.drill {
             let seen = ctx.snapshots.get(&drill.backend);
             let now = ctx.clock.now();
             if seen.is_some_and(|seen| drills::left_behind(drill, &seen.breaker, now)) {
-                self.due.urge(drill.backend.clone(), Instant::now());
+                ctx.evaluation_queue.urge([drill.backend.clone()]);
             }
         }
         let hot = jumps || rehearsed || !regions.all_closed() || held.away_from_home();
-        let regular = if hot {
+        let time = if hot {
             HOT
         } else if figures.is_idle() {
-            self.idle
+            self.circumstances.idle
         } else {
             CALM
         };
-        let wake_at = step.and_then(|step| step.wake_at);
-        let wake = wake_at.map(|at| self.until(at) + Duration::from_millis(1));
-        Ok(wake.unwrap_or(regular).min(regular).max(SPACING))
+        let deadline = step.and_then(|step| step.wake_at);
+        Ok(Wait { time, deadline })
     }
 }
 
 impl ServiceSteering {
-    fn new(known: ServiceRecord, others: ServiceView) -> Self {
+    fn new(known: ServiceRecord) -> Self {
         Self {
             known,
-            others,
+            checked: None,
             breakers: BTreeMap::new(),
             capacities: BTreeMap::new(),
             demand: 0.0,
@@ -277,26 +259,50 @@ impl ServiceSteering {
     }
 
     /// Computes the service's next failover state and commits it to the store. Returns `None` if
-    /// another replica committed first on every attempt.
+    /// another replica committed first on every attempt, or if a breaker turns out to have changed.
     async fn decide(
         &mut self,
         ctx: &DecisionContext,
+        fleet: &ActiveConfig,
         settings: &SteeringSettings,
-        observed: &Observed,
+        (regions, observed): (&Regions, &Observed),
     ) -> Result<Option<SteeringStep>, StoreError> {
         for _ in 0..ATTEMPTS {
-            let now = ctx.clock.now();
+            if self.may_know_less(observed) {
+                let service = fleet.file.service(self.known.name.as_str());
+                let backends = service.backends.values().map(|one| one.name.clone().into());
+                records::read(ctx, fleet, backends.collect()).await?;
+                self.checked = self.known.version;
+                if Regions::read(ctx, service).versions() != regions.versions() {
+                    return Ok(None);
+                }
+            }
             let input = SteeringInput::Tick(observed);
-            match self
-                .known
-                .try_commit(ctx, settings, input, now, None)
-                .await?
-            {
-                Attempt::Unchanged(step) | Attempt::Done(step) => return Ok(Some(step)),
+            let now = ctx.clock.now();
+            let attempt = self.known.try_commit(ctx, settings, input, now, None);
+            match attempt.await? {
+                Attempt::Done(step) => {
+                    self.checked = self.known.version;
+                    return Ok(Some(step));
+                }
+                Attempt::Unchanged(step) => return Ok(Some(step)),
                 Attempt::Lost => {}
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether another replica's plan admits less to a region than this replica would. That replica may
+    /// know of an open breaker whose announcement has not arrived here.
+    fn may_know_less(&self, observed: &Observed) -> bool {
+        let steering = &self.known.steering;
+        let plans = steering.plan.iter().chain(&steering.proposed);
+        let mut stored = plans.flat_map(|plan| &plan.regions);
+        self.checked != self.known.version
+            && stored.any(|(region, stored)| {
+                let own = observed.regions.get(region);
+                own.is_some_and(|own| own.admission > stored.admission)
+            })
     }
 
     /// Cleans up after regions that have been removed from the service's configuration: clears
@@ -373,7 +379,7 @@ fn cut_off(
     ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
-    population: &Population,
+    population: &Circumstances,
 ) -> BTreeMap<RegionOrder, f64> {
     let mut shares = BTreeMap::new();
     let service = fleet.file.services.get(name);

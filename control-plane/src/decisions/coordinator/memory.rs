@@ -1,4 +1,4 @@
-//! Holds the in-memory state that the coordinator keeps for each backend between evaluations.
+//! Holds the in-memory state that the coordinator keeps for each service and backend between evaluations.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,8 +8,8 @@ use fleet_rules::{
     evidence::Suspect, queue::QueueState,
 };
 
-use super::{endpoint_health::EndpointHealth, moved_reads::MovedReads};
-use crate::{state::config::ActiveConfig, store::ReplicaView};
+use super::{endpoint_health::EndpointHealth, failover::ServiceSteering, moved_reads::MovedReads};
+use crate::state::config::ActiveConfig;
 
 /// The quiet period that prevents repeated events about an agent whose failures no other agent
 /// sees. The agent must go this long without such failures before another event is recorded.
@@ -22,6 +22,14 @@ const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 /// The minimum time between two events saying that a backend's breaker was kept from opening.
 const SHADOW_AGAIN: Duration = Duration::from_secs(30);
 
+/// The coordinator's state for one service and its backends between evaluations.
+#[derive(Debug, Default)]
+pub(super) struct ServiceMemory {
+    pub(super) backends: BTreeMap<BackendName, BackendMemory>,
+    /// The state of the failover plan, or `None` before the service's first evaluation.
+    pub(super) steering: Option<ServiceSteering>,
+}
+
 /// The coordinator's state for one backend between evaluations.
 #[derive(Debug, Default)]
 pub(super) struct BackendMemory {
@@ -29,14 +37,9 @@ pub(super) struct BackendMemory {
     /// The estimated queue of requests at the backend. It is measured from this replica's agents
     /// and scaled up to the whole fleet's traffic.
     pub(super) queue: QueueState,
-    /// This replica's statistics for the backend, as last written to the store.
-    pub(super) view: Option<ReplicaView>,
     /// The unhealthy endpoints as last sent to agents, or `None` before the first health check
     /// results.
     pub(super) health: Option<EndpointHealth>,
-    /// The newest store epoch seen in the backend's record. An increase shows that the store has
-    /// lost data and started a new history.
-    pub(super) epoch: u64,
     pub(super) recent_events: RecentEvents,
     pub(super) moved_reads: MovedReads,
     /// The backend's configured endpoints at the last evaluation, kept to detect when a new fleet

@@ -107,20 +107,24 @@ impl<Name: Ord + Clone> Schedule<Name> {
         self.order.first().map(|(at, _)| *at)
     }
 
+    /// Makes a backend or service urgent again that was taken but could not be evaluated.
+    pub(super) fn resume(&mut self, name: Name, now: Instant) {
+        self.entries.entry(name.clone()).or_default().evaluated = None;
+        self.urge(name, now);
+    }
+
     /// Removes and returns up to `limit` backends or services that are due or nearly due for
-    /// evaluation, earliest first. If some are urgent, only those are returned. Urgency is ignored
+    /// evaluation: the urgent ones first, and otherwise the earliest first. Urgency is ignored
     /// once any entry is overdue by [`HOT`], so that no entry starves.
     pub(super) fn take(&mut self, now: Instant, limit: usize) -> Vec<Name> {
         let due = self.order.iter().take_while(|(at, _)| *at <= now + NEARLY);
         let due = due.map(|(_, name)| name);
-        let mut taken = Vec::new();
-        if self.next().is_some_and(|first| now < first + HOT) {
-            let urged = due.clone().filter(|name| self.urged.contains(name));
-            taken.extend(urged.take(limit.min(self.urged.len())).cloned());
-        }
-        if taken.is_empty() {
-            taken.extend(due.take(limit).cloned());
-        }
+        let heeds_urgency = self.next().is_some_and(|first| now < first + HOT);
+        let is_urgent = |name: &&Name| heeds_urgency && self.urged.contains(name);
+        let urgent = if heeds_urgency { self.urged.len() } else { 0 };
+        let first = due.clone().filter(is_urgent).take(urgent);
+        let all = first.chain(due.filter(|name| !is_urgent(name)));
+        let taken = Vec::from_iter(all.take(limit).cloned());
         for name in &taken {
             self.evaluate(name, now);
         }
@@ -257,7 +261,7 @@ mod tests {
         let start = Instant::now();
         due.at(name("calm/x"), start);
         due.urge(name("failing/x"), start + SPACING);
-        assert_eq!(due.take(start + SPACING, 9), [name("failing/x")]);
+        assert_eq!(due.take(start + SPACING, 1), [name("failing/x")]);
         due.urge(name("failing/x"), start + HOT);
         assert_eq!(due.take(start + HOT, 9), ["calm/x", "failing/x"].map(name));
         due.urge(name("z/x"), start + HOT);

@@ -11,14 +11,13 @@ use fleet_rules::{BackendName, PopId, Timestamp, latency::Learner, shed::ShedKey
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::Others;
-use crate::store::ReplicaId;
+/// The interval between two snapshots for the other replicas.
+const SHARED_EVERY: Duration = Duration::from_secs(2);
 
-/// How long a snapshot stays unchanged, so that every other replica reads it at least once.
-const SHARED_FOR: Duration = Duration::from_secs(2);
-
-/// The bytes of reports, and of baselines, after which a snapshot is full.
+/// The bytes of reports in a snapshot. The backends get equal parts, and each gets at least one report.
 const MAX_FORWARDED: usize = 8 * 1024;
+
+/// The bytes of baselines after which a snapshot is full. The backends take turns.
 const MAX_PASSED_ON: usize = 16 * 1024;
 
 /// How often a backend's baselines are checked for changes.
@@ -37,13 +36,10 @@ const ADOPTS_FOR: Duration = Duration::from_secs(60);
 pub(super) struct Baselines {
     backends: BTreeMap<BackendName, Backend>,
     unforwarded: Vec<v1::LatencyReport>,
-    unforwarded_bytes: usize,
-    /// The encoded snapshot for the other replicas, and when it was made.
-    shared: (Vec<u8>, Timestamp),
+    /// When the last snapshot was made.
+    shared_at: Timestamp,
     /// The last backend whose baselines were in a snapshot.
     passed_on: Option<BackendName>,
-    /// The last snapshot of each other replica, so that none counts twice.
-    read: BTreeMap<ReplicaId, Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -53,6 +49,8 @@ struct Backend {
     published: v1::Baselines,
     published_at: Timestamp,
     check_at: Timestamp,
+    /// The size of the backend's reports in the next snapshot.
+    unforwarded_bytes: usize,
 }
 
 impl Backend {
@@ -105,6 +103,7 @@ impl Baselines {
                 published,
                 published_at: now,
                 check_at: now,
+                unforwarded_bytes: 0,
             }
         });
         Some((backend, factor as f32))
@@ -118,6 +117,7 @@ impl Baselines {
         report: &v1::LatencyReport,
         now: Timestamp,
     ) -> Option<v1::Baselines> {
+        let room = MAX_FORWARDED.div_ceil(self.backends.len().max(1));
         let (backend, factor) = self.backend(fleet, &report.backend, now)?;
         if let Some(learned) = &report.learned
             && now.since(backend.created) < ADOPTS_FOR
@@ -127,31 +127,33 @@ impl Baselines {
         backend.learn(pop, report, factor, now);
         let published = backend.published(now);
         let news = (published.version != report.version).then(|| published.clone());
-        if self.unforwarded_bytes < MAX_FORWARDED && !report.latencies.is_empty() {
+        if backend.unforwarded_bytes < room && !report.latencies.is_empty() {
             let mut forwarded = v1::LatencyReport::default();
             forwarded.backend.clone_from(&report.backend);
             forwarded.pop = pop.to_string();
             report.responses().for_each(|one| forwarded.push(one));
-            self.unforwarded_bytes += forwarded.encoded_len();
+            backend.unforwarded_bytes += forwarded.encoded_len();
             self.unforwarded.push(forwarded);
         }
         news
     }
 
-    /// Returns the encoded snapshot for the other replicas, and forgets removed backends.
-    pub(super) fn snapshot(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<u8> {
-        if now.since(self.shared.1) >= SHARED_FOR {
-            self.backends
-                .retain(|name, _| fleet.backend(name).is_some());
-            let mut snapshot = v1::LatencySnapshot {
-                reports: std::mem::take(&mut self.unforwarded),
-                ..Default::default()
-            };
-            self.unforwarded_bytes = 0;
-            snapshot.baselines = self.next_to_pass_on(now);
-            self.shared = (snapshot.encode_to_vec(), now);
+    /// Returns an encoded snapshot for the other replicas, which is empty unless one is due. Forgets removed
+    /// backends.
+    pub(super) fn take_unforwarded(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<u8> {
+        if now.since(self.shared_at) < SHARED_EVERY {
+            return Vec::new();
         }
-        self.shared.0.clone()
+        self.shared_at = now;
+        self.backends.retain(|name, backend| {
+            backend.unforwarded_bytes = 0;
+            fleet.backend(name).is_some()
+        });
+        let snapshot = v1::LatencySnapshot {
+            reports: std::mem::take(&mut self.unforwarded),
+            baselines: self.next_to_pass_on(now),
+        };
+        snapshot.encode_to_vec()
     }
 
     fn next_to_pass_on(&mut self, now: Timestamp) -> Vec<v1::Baselines> {
@@ -175,27 +177,19 @@ impl Baselines {
         list
     }
 
-    /// Learns from the other replicas' snapshots that are new.
-    pub(super) fn learn(&mut self, fleet: &Fleet, others: &Others, now: Timestamp) {
-        self.read
-            .retain(|replica, _| others.iter().any(|(other, _)| other == replica));
-        for (replica, usage) in others {
-            if self.read.get(replica) == Some(&usage.latency) {
-                continue;
+    /// Learns from another replica's encoded snapshot.
+    pub(super) fn learn(&mut self, fleet: &Fleet, snapshot: &[u8], now: Timestamp) {
+        let snapshot = v1::LatencySnapshot::decode(snapshot).unwrap_or_default();
+        for baselines in &snapshot.baselines {
+            if let Some((backend, _)) = self.backend(fleet, &baselines.backend, now) {
+                backend.learner.adopt(&baselines.list(), now);
             }
-            self.read.insert(replica.clone(), usage.latency.clone());
-            let snapshot = v1::LatencySnapshot::decode(&*usage.latency).unwrap_or_default();
-            for baselines in &snapshot.baselines {
-                if let Some((backend, _)) = self.backend(fleet, &baselines.backend, now) {
-                    backend.learner.adopt(&baselines.list(), now);
-                }
-            }
-            for report in &snapshot.reports {
-                if let Ok(pop) = PopId::new(&report.pop)
-                    && let Some((backend, factor)) = self.backend(fleet, &report.backend, now)
-                {
-                    backend.learn(&pop, report, factor, now);
-                }
+        }
+        for report in &snapshot.reports {
+            if let Ok(pop) = PopId::new(&report.pop)
+                && let Some((backend, factor)) = self.backend(fleet, &report.backend, now)
+            {
+                backend.learn(&pop, report, factor, now);
             }
         }
     }

@@ -5,11 +5,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use fleet_rules::{BackendName, ids::ServiceName};
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::{OptionFuture, join3};
 use prost::Message;
 use rampmeter_api::store::UsageSnapshot;
 
-use super::slots;
+use super::{forwarding::Forwarding, slots};
 use crate::{
     decisions::{
         DecisionContext,
@@ -44,12 +44,13 @@ pub(crate) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let mut configured = Configured::default();
     let mut hints = ctx.store.usage_hints();
+    let mut forwarding = Forwarding::new();
     let mut wakes_others = false;
     while !*ctx.shutting_down.borrow() {
         let wait = match ctx.config() {
             Some(fleet) => {
                 configured.follow(&fleet);
-                let wait = pass(ctx.as_ref(), &configured, wakes_others).await;
+                let wait = pass(&ctx, (&fleet, &configured), &mut forwarding, wakes_others).await;
                 follow_endpoints(ctx.as_ref(), &configured);
                 judge_splits(ctx.as_ref()).await;
                 wait
@@ -72,8 +73,10 @@ pub(crate) async fn run(ctx: Arc<DecisionContext>) {
             _ = pause(ctx.as_ref(), wait) => false,
         };
     }
-    if !configured.limits.is_empty() || ctx.concurrency_limits.is_hot() {
-        pass(ctx.as_ref(), &configured, false).await;
+    if let Some(fleet) = ctx.config()
+        && (!configured.limits.is_empty() || ctx.concurrency_limits.is_hot())
+    {
+        pass(&ctx, (&fleet, &configured), &mut forwarding, false).await;
     }
     ctx.shared_resources.has_left.send_replace(true);
 }
@@ -120,7 +123,12 @@ impl Configured {
 
 /// Runs one exchange of usage with the other replicas, and returns the time to wait before the next
 /// one. With `wakes_others`, they are told to read this replica's snapshot at once.
-async fn pass(ctx: &DecisionContext, configured: &Configured, wakes_others: bool) -> Duration {
+async fn pass(
+    ctx: &DecisionContext,
+    (fleet, configured): (&ActiveConfig, &Configured),
+    forwarding: &mut Forwarding,
+    wakes_others: bool,
+) -> Duration {
     let now = ctx.clock.now();
     let sessions = if configured.limits.is_empty() {
         Vec::new()
@@ -164,24 +172,19 @@ async fn pass(ctx: &DecisionContext, configured: &Configured, wakes_others: bool
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
     own.unrouted = ctx.route_usage.unrouted(now).encode_to_vec();
     own.region = ctx.region.to_owned();
-    let (fleet, baselines) = (ctx.config(), &ctx.shared_resources.baselines);
-    if let Some(fleet) = &fleet {
-        own.latency = baselines.lock().snapshot(&fleet.file, now);
-    }
     let has_agents = ctx.sessions.count() > 0;
     own.ejections = ctx.ejections.snapshot(has_agents);
     let has_others = ctx.peers.has_others(&ctx.name);
-    ctx.concurrency_limits.share(ctx, has_others, &mut own);
-    own.attempts = ctx.traffic.snapshot(has_others, now);
     let (write_regions, is_switching) = ctx.write_regions.snapshot();
     own.write_regions = write_regions;
+    let forwarded = forwarding.exchange(ctx, fleet, has_others);
     let others = if has_others {
-        own.connections = ctx.standbys.snapshot(now);
         let shared = store_calls::read(ctx, "usage", ctx.store.share_usage(own));
         // A lost hint only delays the other replicas.
         let hint = OptionFuture::from(wakes_others.then(|| ctx.store.hint_usage()));
-        join(shared, hint).await.0.ok()
+        join3(shared, forwarded, hint).await.0.ok()
     } else {
+        forwarded.await;
         Some(Vec::new())
     };
     for (_, snapshot) in others.iter().flatten() {
@@ -190,13 +193,6 @@ async fn pass(ctx: &DecisionContext, configured: &Configured, wakes_others: bool
     if let Some(others) = &others {
         ctx.ejections.learn(&ctx.name, has_agents, others, now);
         ctx.write_regions.learn(others);
-        if let Some(fleet) = &fleet {
-            ctx.concurrency_limits.learn(ctx, fleet, others);
-            baselines.lock().learn(&fleet.file, others, now);
-        }
-        if let Some(fleet) = ctx.config() {
-            ctx.traffic.learn(&fleet, others, ctx.clock.now());
-        }
     }
     let is_urgent = has_others && ctx.traffic.is_urgent(now);
     let is_quick = is_quick || is_urgent || is_switching || ctx.concurrency_limits.is_hot();

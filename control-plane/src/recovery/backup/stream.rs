@@ -30,6 +30,8 @@ const QUEUED: Duration = Duration::from_secs(3);
 /// An instruction from the backup exchange to the task that writes messages to the agent.
 pub(crate) enum Step {
     Send(Bytes),
+    /// Send this message, which has a whole backup, as a patch against the previous one.
+    Patch(Bytes),
     /// Stop withholding decisions from the agent, because its backup has been merged or the wait
     /// for that has ended.
     Release,
@@ -49,7 +51,7 @@ impl Exchange {
     /// its backup, the task that reads the agent's messages delivers it through `answer`.
     pub(crate) fn new(
         ctx: Arc<RecoveryContext>,
-        agent: &AgentId,
+        (agent, reads_patches): (&AgentId, bool),
         digest: Option<Vec<u8>>,
         answer: oneshot::Receiver<Box<v1::Backup>>,
     ) -> Self {
@@ -61,7 +63,7 @@ impl Exchange {
             return at_once(stream::empty().boxed());
         };
         if let Some(held) = ctx.backups.known(&digest) {
-            return at_once(updates(&ctx.backups, held));
+            return at_once(updates(&ctx.backups, held, reads_patches));
         }
 
         let agent = agent.clone();
@@ -81,7 +83,7 @@ impl Exchange {
             let _ = sender.send(Step::Release).await;
             let held = ctx.backups.known(&digest).unwrap_or_default();
             // Sending fails only if the stream has ended.
-            let _ = merged.send(updates(&ctx.backups, held));
+            let _ = merged.send(updates(&ctx.backups, held, reads_patches));
         });
         let updates = merging.map(stream::iter).flatten_stream().flatten();
         let at_last = sleep(HELD_BACK).map(|()| Step::Release).into_stream();
@@ -122,18 +124,25 @@ async fn ask<'a>(
     Some((answer.await.ok()?, turn.ok().and_then(Result::ok)))
 }
 
-/// Streams the newest backup and every later one to an agent, omitting the contents of parts that
-/// the agent already holds. The newest backup is sent even if the agent has it, so that the agent
-/// gets a more recent signature.
-fn updates(backups: &Backups, mut held: Outline) -> BoxStream<'static, Step> {
+/// Streams the newest backup and every later one to an agent. The newest backup is sent even if the agent has
+/// it, so that the agent gets a more recent signature. A backup that is not sent as a patch omits the contents
+/// of the parts that the agent holds.
+fn updates(backups: &Backups, mut held: Outline, reads_patches: bool) -> BoxStream<'static, Step> {
     let newest = WatchStream::new(backups.newest.subscribe()).filter_map(ready);
-    let update = move |backup: Arc<v1::Backup>| {
+    let encode = |backup: v1::Backup| {
         let message = v1::ConnectResponse {
-            backup: Some(without_held(&backup, &held).into()),
+            backup: Some(backup.into()),
             ..Default::default()
         };
-        held = Outline::of(&backup);
-        Step::Send(message.encode_to_vec().into())
+        Bytes::from(message.encode_to_vec())
+    };
+    let update = move |backup: Arc<v1::Backup>| {
+        let before = std::mem::replace(&mut held, Outline::of(&backup));
+        if reads_patches && before.digest != backup.digest {
+            Step::Patch(encode(Arc::unwrap_or_clone(backup)))
+        } else {
+            Step::Send(encode(without_held(&backup, &before)))
+        }
     };
     newest.map(update).boxed()
 }

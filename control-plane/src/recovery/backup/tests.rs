@@ -129,7 +129,7 @@ async fn drain(plane: &Arc<Plane>, region: &str) {
 }
 
 pub(in crate::recovery) async fn service(plane: &Plane) -> ServiceRecord {
-    let services = vec![(ServiceName::new("s").unwrap(), None)];
+    let services = vec![ServiceName::new("s").unwrap()];
     let reply = store_calls::sync(
         plane,
         SyncRequest {
@@ -267,13 +267,15 @@ async fn an_agent_keeps_its_backup_until_that_is_merged_and_the_next_is_not_aske
     let connect = |answer| {
         Exchange::new(
             Arc::clone(&after),
-            &agent(),
+            (&agent(), true),
             Some(held.digest.clone()),
             answer,
         )
     };
     let next = async |exchange: &mut Exchange| match exchange.steps.next().await.unwrap() {
-        Step::Send(message) => Some(v1::ConnectResponse::decode(message).unwrap()),
+        Step::Send(message) | Step::Patch(message) => {
+            Some(v1::ConnectResponse::decode(message).unwrap())
+        }
         Step::Release => None,
     };
     let (answer, answered) = oneshot::channel();

@@ -106,7 +106,7 @@ impl Merge<'_> {
     ) -> Result<SyncRequest, StoreError> {
         let mut read = SyncRequest::default();
         for (name, service) in services {
-            read.services.push(((*name).clone(), None));
+            read.services.push((*name).clone());
             read.read.extend(
                 service
                     .backends

@@ -1,7 +1,7 @@
 //! Tracks each service's average demand over about ten seconds, and its peak over the last day.
 //! Peaks are kept in the journal so that they survive restarts.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use fleet_rules::{
     ByPriority,
@@ -12,7 +12,7 @@ use rampmeter_api::store::{Peak, PeakOrigin};
 
 use crate::{
     reporting::ReportingContext,
-    state::journal::{Journal, Record, records::height},
+    state::journal::{Record, records::height},
 };
 
 /// A service's requests per second. POPs that prefer the regions in the same order share one entry.
@@ -28,6 +28,9 @@ const NONE: f64 = 1e-4;
 /// The factor by which demand must exceed the stored peak for a new peak to be stored.
 const HIGHER: f64 = 1.05;
 
+/// A service's peak is stored at most once in this time, because a rising average sets one with each sample.
+const STORED_EVERY: Duration = Duration::from_secs(30);
+
 pub(super) fn total(demand: &Demand) -> f64 {
     demand.values().map(ByPriority::total).sum()
 }
@@ -36,6 +39,8 @@ pub(super) fn total(demand: &Demand) -> f64 {
 pub(super) struct MeanDemand {
     sums: Demand,
     weight: f64,
+    /// The highest average since the stored peak was last compared.
+    unstored: Option<Peak>,
 }
 
 impl MeanDemand {
@@ -90,19 +95,34 @@ pub(super) fn observe(ctx: &ReportingContext, name: &ServiceName) {
         };
         peak.origins.push(origin);
     }
-    drop(state);
+    let now = peak.time();
+    let earlier = mean.unstored.take();
+    let earlier = earlier.filter(|earlier| height(earlier) > height(&peak));
+    let peak = earlier.unwrap_or(peak);
     let peaks = &mut ctx.journal.lock().peaks;
-    if height(&peak) > HIGHER * peaks.get(&peak.key()).map_or(NONE, height) {
+    let stored = peaks.get(&peak.key());
+    if height(&peak) <= HIGHER * stored.map_or(NONE, height) {
+        return;
+    }
+    if stored.is_some_and(|stored| now.since(stored.time()) < STORED_EVERY) {
+        mean.unstored = Some(peak);
+    } else {
         peaks.put(peak);
     }
 }
 
 /// Returns a service's highest demand in the last day, or an empty map if it had none.
-pub(super) fn peak(journal: &Journal, name: &ServiceName) -> Demand {
-    let peaks = &journal.lock().peaks;
-    let highest = peaks
-        .of(name.as_str())
-        .max_by(|a, b| height(a).total_cmp(&height(b)));
+pub(super) fn peak(ctx: &ReportingContext, name: &ServiceName) -> Demand {
+    let unstored = ctx
+        .what_if
+        .0
+        .lock()
+        .demand
+        .get(name)
+        .and_then(|mean| mean.unstored.clone());
+    let peaks = &ctx.journal.lock().peaks;
+    let highest = peaks.of(name.as_str()).chain(&unstored);
+    let highest = highest.max_by(|a, b| height(a).total_cmp(&height(b)));
     let origins = highest
         .iter()
         .flat_map(|peak| &peak.origins)

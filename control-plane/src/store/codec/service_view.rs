@@ -12,7 +12,7 @@ use crate::store::{CallerView, QuotaView, ServiceView};
 
 /// Encodes one replica's statistics for a service (demand and request outcomes), to be shared with
 /// other replicas through the store.
-pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
+pub(crate) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
     let (drill_id, drill) = view.drill.clone().unwrap_or_default();
     let rates = view.rates;
     let recent = view.recent;
@@ -44,7 +44,7 @@ pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
 
 /// Decodes the statistics for a service (demand and request outcomes) that one replica wrote to the
 /// store.
-pub(in crate::store) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView> {
+pub(crate) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView> {
     let snapshot: stored::ServiceSnapshotRecord = parse("service snapshot", bytes)?;
     let answered = snapshot
         .drill_succeeded

@@ -332,6 +332,7 @@ fn presence() -> impl Strategy<Value = Presence> {
     let file = (".*", ".*").prop_map(|(path, problem)| FileStanding { path, problem });
     (".*", vec(agent, 0..4), file).prop_map(|(version, agents, file)| Presence {
         authority: version.clone(),
+        behind: Duration::from_millis(version.len() as u64),
         version,
         agents,
         file,

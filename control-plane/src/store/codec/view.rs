@@ -13,11 +13,11 @@ use rampmeter_api::store as stored;
 use super::{Decoded, Field, parse, range};
 use crate::store::{EndpointView, ReplicaView};
 
-pub(in crate::store) fn encode_view(view: &ReplicaView) -> Vec<u8> {
+pub(crate) fn encode_view(view: &ReplicaView) -> Vec<u8> {
     view.write().encode_to_vec()
 }
 
-pub(in crate::store) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
+pub(crate) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
     ReplicaView::read("snapshot", parse("backend snapshot", bytes)?)
 }
 

@@ -15,6 +15,7 @@ pub(super) struct Scripts {
     pub(super) identity: Script,
     pub(super) access: Script,
     pub(super) journal: Script,
+    pub(super) feed: Script,
     pub(super) durable: Script,
 }
 
@@ -34,11 +35,12 @@ impl Scripts {
             identity: of(&[include_str!("../scripts/identity.lua")]),
             access: of(&[include_str!("../scripts/access.lua")]),
             journal: of(&[include_str!("../scripts/journal.lua")]),
+            feed: of(&[CLOCK, include_str!("../scripts/feed.lua")]),
             durable: of(&[include_str!("../scripts/durable.lua")]),
         }
     }
 
-    pub(super) fn all(&self) -> [&Script; 9] {
+    pub(super) fn all(&self) -> [&Script; 10] {
         [
             &self.sync,
             &self.commit,
@@ -48,6 +50,7 @@ impl Scripts {
             &self.identity,
             &self.access,
             &self.journal,
+            &self.feed,
             &self.durable,
         ]
     }

@@ -1,10 +1,9 @@
-//! Implements a sync with Redis, in which a replica writes its statistics and reads the shared
-//! records and the other replicas' statistics.
+//! Implements a sync with Redis, in which a replica reads committed records.
 //!
 //! The Redis keys are divided into groups, which are all queried concurrently. A sync normally
 //! takes one round trip, plus a second one if the store has lost records that must be restored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fleet_rules::{BackendName, Timestamp, Version, ids::ServiceName};
 use futures_util::future::try_join_all;
@@ -12,8 +11,8 @@ use redis::{ErrorKind, RedisError, RedisResult, ScriptInvocation, Value, from_re
 
 use super::{Group, RedisStore, connection::Connection, unreadable};
 use crate::store::{
-    About, BackendState, Corrupt, Current, REPLICA_TTL, ReplicaId, ServiceState, StoreError,
-    SyncReply, SyncRequest, plausible, subject::Subject,
+    About, BackendState, Corrupt, Current, ServiceState, StoreError, SyncReply, SyncRequest,
+    plausible, subject::Subject,
 };
 
 /// The part of a sync request that concerns one group of Redis keys, and is sent as one script
@@ -21,9 +20,8 @@ use crate::store::{
 #[derive(Default)]
 struct GroupRequest {
     offers: Vec<OfferedRecord>,
-    /// The backends and services to read, each with this replica's encoded statistics to write. The
-    /// bytes are empty if there is nothing to write.
-    names: BTreeMap<About, Vec<u8>>,
+    /// The backends and services to read.
+    names: BTreeSet<About>,
 }
 
 /// A copy of a backend's or service's record that is sent to the store, so that the store can
@@ -54,7 +52,6 @@ struct RecordReply {
     body: Option<Vec<u8>>,
     /// Whether the store has lost a record that this replica has seen, and needs it sent again.
     wanted: bool,
-    snapshots: Vec<[Vec<u8>; 2]>,
 }
 
 /// A sync reply that is being assembled from the separate replies for each group of Redis keys.
@@ -114,12 +111,10 @@ impl RedisStore {
     fn invocation(&self, group: Group, ask: GroupRequest) -> ScriptInvocation<'_> {
         let seen = self.seen.lock();
         let mut call = self.scripts.sync.prepare_invoke();
-        for noun in ["meta", "records", "registers"] {
+        for noun in ["meta", "records"] {
             call.key(group.key(noun));
         }
         seen.header(group, self.channel(group), &mut call);
-        call.arg(self.replica.as_str());
-        call.arg(REPLICA_TTL.as_millis() as u64);
         call.arg(ask.offers.len());
         for OfferedRecord {
             about,
@@ -131,9 +126,9 @@ impl RedisStore {
             call.arg(version.epoch).arg(version.revision).arg(body);
         }
         call.arg(ask.names.len());
-        for (about, snapshot) in ask.names {
+        for about in ask.names {
             let version = seen.version(&about).unwrap_or_default();
-            call.arg(about.as_str()).arg(snapshot);
+            call.arg(about.as_str());
             call.arg(version.epoch).arg(version.revision);
         }
         call
@@ -144,7 +139,7 @@ impl RedisStore {
         let seen = self.seen.lock();
         for about in wanted {
             let ask = asks.entry(Group::of(&about)).or_default();
-            ask.names.insert(about.clone(), Vec::new());
+            ask.names.insert(about.clone());
             let offer = seen.known(&about).map(|known| OfferedRecord {
                 about,
                 version: known.version,
@@ -194,7 +189,7 @@ impl RedisStore {
         epoch: u64,
         reply: RecordReply,
         found: &mut PartialReply,
-    ) -> Option<Current<S, S::Record, S::View>> {
+    ) -> Option<Current<S, S::Record>> {
         let about = reply.about;
         if let Some(body) = reply.body {
             match S::decode(&body, reply.version) {
@@ -224,7 +219,6 @@ impl RedisStore {
             epoch,
             version: exists.then_some(reply.version),
             record: None,
-            others: views::<S>(&about, reply.snapshots, &mut found.corrupt),
         };
         // Prefer the cached record if it is at least as new, because this replica may have
         // committed after the reply was produced.
@@ -239,13 +233,12 @@ impl RedisStore {
     }
 }
 
-fn asks(mut request: SyncRequest) -> GroupRequests {
+fn asks(request: SyncRequest) -> GroupRequests {
     let mut asks = GroupRequests::new();
-    for (name, view) in request.backends() {
-        ask_for(&mut asks, name, view.as_ref());
-    }
-    for (name, view) in request.services {
-        ask_for(&mut asks, name, view.as_ref());
+    let backends = request.read.into_iter().map(About::Backend);
+    for about in backends.chain(request.services.into_iter().map(About::Service)) {
+        let ask = asks.entry(Group::of(&about)).or_default();
+        ask.names.insert(about);
     }
     for (about, _) in request.outdo {
         asks.entry(Group::of(&about)).or_default();
@@ -259,19 +252,10 @@ fn asks(mut request: SyncRequest) -> GroupRequests {
     asks
 }
 
-fn ask_for<S: Subject>(asks: &mut GroupRequests, name: S, view: Option<&S::View>) {
-    let about = name.into();
-    let ask = asks.entry(Group::of(&about)).or_default();
-    let snapshot = ask.names.entry(about).or_default();
-    if let Some(view) = view {
-        *snapshot = S::encode_view(view);
-    }
-}
-
 fn offer<S: Subject>(asks: &mut GroupRequests, name: S, held: &S::Record) {
     let about = name.into();
     let ask = asks.entry(Group::of(&about)).or_default();
-    ask.names.entry(about.clone()).or_default();
+    ask.names.insert(about.clone());
     let version = S::version(held);
     if plausible(version) {
         let body = S::encode(held);
@@ -281,25 +265,6 @@ fn offer<S: Subject>(asks: &mut GroupRequests, name: S, held: &S::Record) {
             body,
         });
     }
-}
-
-fn views<S: Subject>(
-    about: &About,
-    snapshots: Vec<[Vec<u8>; 2]>,
-    corrupt: &mut Vec<Corrupt>,
-) -> Vec<(ReplicaId, S::View)> {
-    let mut views = Vec::new();
-    for [replica, bytes] in snapshots {
-        let replica = String::from_utf8_lossy(&replica).into_owned();
-        match S::decode_view(&bytes) {
-            Ok(view) => views.push((ReplicaId::new(&replica), view)),
-            Err(reason) => {
-                let field = format!("{about} {replica}");
-                corrupt.push(unreadable(Group::of(about), "registers", field, &reason));
-            }
-        }
-    }
-    views
 }
 
 async fn ask_group(
@@ -322,19 +287,16 @@ fn group_reply(group: Group, answer: Value) -> RedisResult<GroupReply> {
 }
 
 fn record_reply(answer: Value) -> RedisResult<RecordReply> {
-    type Fields = (String, u64, u64, Option<Vec<u8>>, bool, Vec<Vec<u8>>);
-    let (name, epoch, revision, body, wanted, snapshots): Fields = from_redis_value(answer)?;
+    type Fields = (String, u64, u64, Option<Vec<u8>>, bool);
+    let (name, epoch, revision, body, wanted): Fields = from_redis_value(answer)?;
     let about = About::parse(&name).map_err(|error| {
         let kind = ErrorKind::UnexpectedReturnType;
         RedisError::from((kind, "a record's name", error.to_string()))
     })?;
-    let mut snapshots = snapshots.into_iter();
-    let pairs = std::iter::from_fn(|| Some([snapshots.next()?, snapshots.next()?]));
     Ok(RecordReply {
         about,
         version: Version { epoch, revision },
         body,
         wanted,
-        snapshots: pairs.collect(),
     })
 }

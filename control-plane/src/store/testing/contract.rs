@@ -1,6 +1,7 @@
 //! The contract tests that every store must pass. Each implementation runs them all through
 //! [`contract!`].
 
+mod feed;
 mod fleet;
 mod identity;
 mod journal;
@@ -14,8 +15,7 @@ use test_support::soon;
 
 use super::{Sample, agent, backend, marked, sync};
 use crate::store::{
-    self, AgentPresence, Commit, DiversionView, FileStanding, Presence, ReplicaId, Store,
-    SyncRequest,
+    self, AgentPresence, Commit, FileStanding, Presence, ReplicaId, Store, SyncRequest,
 };
 
 /// A store under test, which any number of replicas can join.
@@ -38,7 +38,8 @@ macro_rules! contract {
 
         $crate::store::testing::contract::contract! { $how $start;
             replicas_see_each_other_until_they_fall_silent,
-            replicas_read_the_latest_diversions_of_the_others,
+            each_entry_of_a_feed_reaches_the_other_replicas_once,
+            a_long_feed_is_read_in_pages,
             replicas_read_the_latest_usage_of_the_others,
             backends_and_services_share_a_sync,
             events_are_listed_newest_first_in_pages,
@@ -73,8 +74,6 @@ macro_rules! contract {
             a_first_commit_fails_where_there_is_a_record::<$subject>,
             of_many_commits_at_once_one_wins::<$subject>,
             a_repeated_commit_is_recognised::<$subject>,
-            a_view_is_replaced_and_read_by_the_others::<$subject>,
-            views_of_a_silent_replica_age_out::<$subject>,
             what_agents_hold_is_adopted_in_a_higher_epoch::<$subject>,
             what_agents_hold_is_not_adopted_after_a_decision::<$subject>,
             what_agents_hold_from_this_history_starts_a_new_epoch_if_it_was_lost::<$subject>,
@@ -102,6 +101,9 @@ macro_rules! contract {
     };
 }
 pub(in crate::store) use contract;
+pub(in crate::store) use feed::{
+    a_long_feed_is_read_in_pages, each_entry_of_a_feed_reaches_the_other_replicas_once,
+};
 pub(in crate::store) use fleet::{
     a_backends_events_push_out_only_its_own_and_no_start_of_an_outage,
     earlier_fleet_files_are_kept_and_the_oldest_go_first, events_are_listed_newest_first_in_pages,
@@ -111,9 +113,8 @@ pub(in crate::store) use fleet::{
 pub(in crate::store) use records::{
     a_commit_is_read_by_every_replica, a_commit_on_an_old_version_gets_the_newer_record,
     a_first_commit_fails_where_there_is_a_record, a_name_without_a_record_has_an_epoch,
-    a_repeated_commit_is_recognised, a_view_is_replaced_and_read_by_the_others,
-    nonsense_versions_are_not_adopted, of_many_commits_at_once_one_wins, revisions_rise_by_one,
-    views_of_a_silent_replica_age_out,
+    a_repeated_commit_is_recognised, nonsense_versions_are_not_adopted,
+    of_many_commits_at_once_one_wins, revisions_rise_by_one,
     what_agents_hold_from_this_history_starts_a_new_epoch_if_it_was_lost,
     what_agents_hold_is_adopted_in_a_higher_epoch,
     what_agents_hold_is_not_adopted_after_a_decision,
@@ -150,27 +151,6 @@ pub(in crate::store) async fn versions_that_are_not_to_be_taken_over_are_outdone
     };
     assert!(state.version > Some(held), "{state:?}");
     assert_eq!(state.record.as_ref().map(BackendName::mark), Some(1));
-}
-
-pub(in crate::store) async fn replicas_read_the_latest_diversions_of_the_others(
-    fixture: &impl Fixture,
-) {
-    let a = fixture.join("a").await;
-    let b = fixture.join("b").await;
-    let of = |moved_milli| {
-        vec![DiversionView {
-            backend: backend("pay/east"),
-            reason: rampmeter_api::v1::DiversionReason::Slow,
-            pop: PopId::new("fra1").expect("a POP's name"),
-            agents: 2,
-            moved_milli,
-            refused_milli: 7,
-        }]
-    };
-    assert_eq!(a.share_diversions(of(1)).await, Ok(Vec::new()));
-    assert_eq!(b.share_diversions(of(2)).await, Ok(of(1)));
-    assert_eq!(a.share_diversions(Vec::new()).await, Ok(of(2)));
-    assert_eq!(b.share_diversions(of(3)).await, Ok(Vec::new()));
 }
 
 pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(fixture: &impl Fixture) {
@@ -218,6 +198,7 @@ pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(
             path: "/etc/fleet.yaml".to_owned(),
             problem: "it is refused".to_owned(),
         },
+        behind: Duration::from_millis(2_500),
     };
     let of_a = ReplicaId::new("a");
     let of_b = ReplicaId::new("b");
@@ -269,14 +250,13 @@ pub(in crate::store) async fn backends_and_services_share_a_sync(fixture: &impl 
     assert_matches!(done.await, Ok(Commit::Done(_)));
     let done = of_service.commit(&*a, None, marked::<ServiceName>(2), vec![]);
     assert_matches!(done.await, Ok(Commit::Done(_)));
-    let request = |requests| SyncRequest {
-        snapshots: vec![(of_backend.clone(), BackendName::view(requests))],
-        services: vec![(of_service.clone(), Some(ServiceName::view(requests + 1)))],
+    let request = SyncRequest {
+        read: vec![of_backend],
+        services: vec![of_service],
         ..SyncRequest::default()
     };
-    sync(&*a, request(7)).await;
 
-    let reply = sync(&*b, request(9)).await;
+    let reply = sync(&*b, request).await;
 
     let [backend] = &reply.backends[..] else {
         panic!("asked for one: {:?}", reply.backends);
@@ -286,8 +266,5 @@ pub(in crate::store) async fn backends_and_services_share_a_sync(fixture: &impl 
     };
     assert_eq!(backend.record.as_ref().map(BackendName::mark), Some(1));
     assert_eq!(service.record.as_ref().map(ServiceName::mark), Some(2));
-    let of_a = ReplicaId::new("a");
-    assert_eq!(backend.others, [(of_a.clone(), BackendName::view(7))]);
-    assert_eq!(service.others, [(of_a, ServiceName::view(8))]);
     assert_eq!(reply.corrupt, []);
 }

@@ -1,4 +1,4 @@
-//! Sample records and statistics, so that the same store tests can run on both backends and
+//! Sample records, so that the same store tests can run on both backends and
 //! services.
 
 use std::fmt::Debug;
@@ -9,32 +9,24 @@ use fleet_rules::{
     ids::{RegionName, ServiceName},
 };
 
-use super::{backend, held, until, view};
+use super::{backend, held, until};
 use crate::store::{
-    Answer, CallerView, Commit, Current, Record, ReplicaView, ServiceView, Store, SyncReply,
-    SyncRequest, subject::Subject,
+    Answer, Commit, Current, Record, Store, SyncReply, SyncRequest, subject::Subject,
 };
 
 /// The stored state of one backend or service.
-pub(in crate::store) type State<S> = Current<S, <S as Subject>::Record, <S as Subject>::View>;
+pub(in crate::store) type State<S> = Current<S, <S as Subject>::Record>;
 
 /// A backend name or service name for which sample data can be built, so that each store test can
 /// run on both kinds.
 pub(in crate::store) trait Sample:
-    Subject<Record: Debug + Sync, View: Debug + PartialEq> + Debug + Sync + 'static
+    Subject<Record: Debug + Sync> + Debug + Sync + 'static
 {
     fn called(name: &str) -> Self;
     /// Returns a record with the given version, which tests can identify by `mark`.
     fn held(version: Version, mark: u64) -> Self::Record;
     fn mark(record: &Self::Record) -> u64;
-    /// Returns sample statistics of one replica, which tests can identify by the number of
-    /// requests.
-    fn view(requests: u32) -> Self::View;
-
-    fn request(
-        asked: Vec<(Self, Option<Self::View>)>,
-        held: Vec<(Self, Self::Record)>,
-    ) -> SyncRequest;
+    fn request(read: Vec<Self>, held: Vec<(Self, Self::Record)>) -> SyncRequest;
     fn found(reply: SyncReply) -> Vec<State<Self>>;
     fn commit<'a>(
         &self,
@@ -63,22 +55,12 @@ impl Sample for BackendName {
         until(record)
     }
 
-    fn view(requests: u32) -> ReplicaView {
-        view(requests.into())
-    }
-
-    fn request(asked: Vec<(Self, Option<ReplicaView>)>, held: Vec<(Self, Record)>) -> SyncRequest {
-        let mut request = SyncRequest {
+    fn request(read: Vec<Self>, held: Vec<(Self, Record)>) -> SyncRequest {
+        SyncRequest {
+            read,
             held,
             ..SyncRequest::default()
-        };
-        for (name, view) in asked {
-            match view {
-                Some(view) => request.snapshots.push((name, view)),
-                None => request.read.push(name),
-            }
         }
-        request
     }
 
     fn found(reply: SyncReply) -> Vec<State<Self>> {
@@ -114,22 +96,9 @@ impl Sample for ServiceName {
         record.learned.values().sum::<f64>() as u64
     }
 
-    fn view(requests: u32) -> ServiceView {
-        ServiceView {
-            rates: CallerView {
-                succeeded: requests.into(),
-                ..CallerView::default()
-            },
-            ..ServiceView::default()
-        }
-    }
-
-    fn request(
-        asked: Vec<(Self, Option<ServiceView>)>,
-        held: Vec<(Self, Steering)>,
-    ) -> SyncRequest {
+    fn request(read: Vec<Self>, held: Vec<(Self, Steering)>) -> SyncRequest {
         SyncRequest {
-            services: asked,
+            services: read,
             held_services: held,
             ..SyncRequest::default()
         }

@@ -1,18 +1,22 @@
 //! A store that tests can make unavailable, either completely or for some operations.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
 use control_plane::store::{
-    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, DiversionView, EventPage,
-    EventQuery, Hints, Identify, Identity, JournalReply, JournalRequest, Presence, PutConfig,
-    Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, EventPage, EventQuery,
+    FeedReply, FeedRequest, Hints, Identify, Identity, JournalReply, JournalRequest, Presence,
+    PutConfig, Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
 };
 use fleet_rules::{BackendName, Steering, ids::ServiceName};
 use rampmeter_api::store::UsageSnapshot;
+use tokio::sync::watch;
 
 /// A store that can be switched off.
 pub(crate) struct Switched {
@@ -23,6 +27,10 @@ pub(crate) struct Switched {
     pub(crate) reads: AtomicBool,
     /// Whether change notifications are suppressed. Set this before starting a replica.
     pub(crate) silent: AtomicBool,
+    /// The names whose commits are waiting, or `None` if commits pass. Of services, only drains wait.
+    pub(crate) held: watch::Sender<Option<BTreeSet<String>>>,
+    /// The service whose drains cannot be committed.
+    pub(crate) refused: OnceLock<&'static str>,
     inner: MemoryStore,
 }
 
@@ -33,8 +41,20 @@ impl Switched {
             slow_pages: AtomicBool::new(false),
             reads: AtomicBool::new(false),
             silent: AtomicBool::new(false),
+            held: watch::Sender::new(None),
+            refused: OnceLock::new(),
             inner,
         })
+    }
+
+    async fn pass(&self, name: &str) {
+        self.held.send_modify(|held| {
+            if let Some(held) = held {
+                held.insert(name.to_owned());
+            }
+        });
+        let mut held = self.held.subscribe();
+        held.wait_for(Option::is_none).await.expect("it is kept");
     }
 
     fn when_on<'a, T: Send + 'a>(&'a self, answer: Answer<'a, T>) -> Answer<'a, T> {
@@ -58,7 +78,10 @@ impl Store for Switched {
         next: Record,
         events: Vec<Bytes>,
     ) -> Answer<'_, Commit> {
-        self.when_on(self.inner.commit(backend, expected, next, events))
+        self.when_on(Box::pin(async move {
+            self.pass(backend.as_str()).await;
+            self.inner.commit(backend, expected, next, events).await
+        }))
     }
 
     fn commit_service(
@@ -68,7 +91,17 @@ impl Store for Switched {
         next: Steering,
         events: Vec<Bytes>,
     ) -> Answer<'_, CommitService> {
-        self.when_on(self.inner.commit_service(service, expected, next, events))
+        self.when_on(Box::pin(async move {
+            if !next.drains.is_empty() {
+                self.pass(service.as_str()).await;
+                if self.refused.get() == Some(&service.as_str()) {
+                    return Err(StoreError::Unavailable("refused".to_owned()));
+                }
+            }
+            self.inner
+                .commit_service(service, expected, next, events)
+                .await
+        }))
     }
 
     fn append(&self, about: About, events: Vec<Bytes>) -> Answer<'_, ()> {
@@ -123,8 +156,12 @@ impl Store for Switched {
         self.inner.put_access(expected, next)
     }
 
-    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
-        self.inner.share_diversions(own)
+    fn feed(&self, request: FeedRequest) -> Answer<'_, FeedReply> {
+        self.when_on(self.inner.feed(request))
+    }
+
+    fn is_shared(&self) -> bool {
+        self.inner.is_shared()
     }
 
     fn share_usage(&self, own: UsageSnapshot) -> Answer<'_, Vec<(ReplicaId, UsageSnapshot)>> {

@@ -268,9 +268,14 @@ impl BackendState {
             && self.local.is_quiet()
     }
 
+    /// Returns whether the backend is active or has something to report.
+    pub fn is_awake(&self, now: Timestamp) -> bool {
+        self.pending.has_counts() || self.is_active(now)
+    }
+
     /// Returns whether the background task must evaluate the backend on each of its periodic runs,
     /// even if the backend has had no new requests.
-    pub fn is_awake(&self, now: Timestamp) -> bool {
+    pub(super) fn is_active(&self, now: Timestamp) -> bool {
         let failing = self.backend.shared.failing.load(Relaxed);
         let is_limited = self
             .limit
@@ -280,7 +285,8 @@ impl BackendState {
             || self.kinds.is_busy()
             || is_limited
             || !self.is_quiet()
-            || self.pending.is_awake(now)
+            || self.pending.is_urgent()
+            || self.pending.is_hot(now)
             || self.unreported.is_awake(now)
     }
 

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The maximum number of entries in one report of requests diverted to other regions. The limit
-/// keeps the report within 150 KiB. Services that do not fit wait for the next report.
+/// keeps the report within 150 KiB. Services that do not fit come first in the next report.
 const MAX_REPORTED: usize = 1000;
 
 impl Control {
@@ -24,7 +24,10 @@ impl Control {
     /// since the last such report. Returns `None` if no request was diverted.
     pub fn take_diversions(&mut self, now: Timestamp) -> Option<v1::DiversionsReport> {
         let mut report = v1::DiversionsReport::default();
-        for service_state in self.services.values_mut() {
+        let used = self.services.values_mut();
+        let mut used = Vec::from_iter(used.filter(|one| one.diversions.since.is_some()));
+        used.sort_by_key(|one| one.diversions.since);
+        for service_state in used {
             service_state.diversions.expire(&service_state.service, now);
             let Some(since) = service_state.diversions.since else {
                 continue;

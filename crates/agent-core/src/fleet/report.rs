@@ -183,10 +183,9 @@ impl Pending {
         }
     }
 
-    /// Returns whether this backend has, or may soon have, something to report to the control
-    /// plane. If so, the background task must keep evaluating the backend.
-    pub fn is_awake(&self, now: Timestamp) -> bool {
-        !self.slots.is_empty() || self.rhythm.is_urgent() || self.rhythm.is_hot(now)
+    /// Returns whether there are request counts to report.
+    pub fn has_counts(&self) -> bool {
+        !self.slots.is_empty()
     }
 
     /// Returns whether the next report should include a latency histogram.

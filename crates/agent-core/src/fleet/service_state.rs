@@ -249,6 +249,19 @@ impl ServiceState {
         !self.slots.is_empty() || self.rhythm.is_urgent()
     }
 
+    /// Returns whether this service may have to be reported before the next steady-state report.
+    pub(super) fn is_active(&self, now: Timestamp) -> bool {
+        let rhythm = &self.rhythm;
+        rhythm.is_urgent() || rhythm.is_hot(now) || self.rehearses()
+    }
+
+    /// Returns whether a drill or a failover moves this service's traffic. Its backends are then reported more
+    /// often, because a region that takes over another's traffic may fill up at any moment.
+    pub(super) fn is_moving(&self) -> bool {
+        let mut regions = self.service.regions.iter();
+        self.rehearses() || regions.any(|region| region.shared.stance.load().is_shut())
+    }
+
     /// Returns whether this service must be reported to the control plane now, ahead of the
     /// periodic schedule.
     pub fn is_urgent(&self) -> bool {

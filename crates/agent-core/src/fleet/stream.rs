@@ -1,6 +1,7 @@
 //! Connects to a control plane, and reconnects when the stream closes. `session.rs` handles the
 //! messages on an established stream.
 
+mod compression;
 mod connection;
 mod replicas;
 mod survey;
@@ -252,6 +253,8 @@ impl Dialer {
                 Some((_, yaml)) => ShedKey::of(yaml.as_bytes()).bits(),
                 None => 0,
             },
+            // Only a connection that can expand patches sets this.
+            reads_patches: false,
         }
     }
 

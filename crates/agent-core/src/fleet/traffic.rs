@@ -26,6 +26,9 @@ const SELDOM: Duration = Duration::from_secs(60);
 /// report below 256 KiB.
 const MOST_ROUTES: usize = 250;
 
+/// With more routes than this in a report, the next one comes later in proportion.
+const FEW_ROUTES: f64 = 50.0;
+
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     answers: Arc<ResponseCounters>,
@@ -39,6 +42,8 @@ pub(super) struct Traffic {
     /// next report contains only the increase.
     reported: BTreeMap<Option<usize>, Box<Totals>>,
     reported_at: Timestamp,
+    /// The number of routes in the last report.
+    reported_routes: usize,
 }
 
 impl Traffic {
@@ -97,11 +102,9 @@ impl Traffic {
     /// interval that the control plane lengthens as the fleet grows.
     pub(super) fn report(&mut self, hot: Duration, now: Timestamp) -> Option<v1::TrafficReport> {
         let covers = now.since(self.reported_at);
-        if covers
-            < EVERY
-                .mul_f64(hot.div_duration_f64(HOT).powi(2))
-                .clamp(EVERY, SELDOM)
-        {
+        let for_agents = hot.div_duration_f64(HOT).powi(2);
+        let factor = for_agents.max(self.reported_routes as f64 / FEW_ROUTES);
+        if covers < EVERY.mul_f64(factor).clamp(EVERY, SELDOM) {
             return None;
         }
         self.reported_at = now;
@@ -136,6 +139,7 @@ impl Traffic {
             wire.samples.extend(self.answers.take_sample(route));
             report.routes.push(wire);
         }
+        self.reported_routes = report.routes.len();
         report.covers_ms = u32::try_from(covers.as_millis()).unwrap_or(u32::MAX);
         (!report.routes.is_empty()).then_some(report)
     }

@@ -371,6 +371,9 @@ impl OperatorService for Fake {
         request: Request<OverrideBackendRequest>,
     ) -> Answer<OverrideBackendResponse> {
         let request = request.into_inner();
+        if request.name == "slow/one" {
+            return std::future::pending().await;
+        }
         let response = OverrideBackendResponse {
             r#override: Some(Override {
                 mode: request.mode,

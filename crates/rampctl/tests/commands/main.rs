@@ -198,6 +198,16 @@ async fn a_server_that_does_not_answer_is_exit_code_3() {
 }
 
 #[tokio::test]
+async fn a_change_without_a_response_has_an_unknown_outcome() {
+    let (_, address) = Fake::start().await;
+    let words = "--timeout 1s override slow/one --mode open --for 1m --reason test";
+    let outcome = rampctl(address, &Vec::from_iter(words.split(' '))).await;
+    assert_eq!(outcome.exit_code(), 3);
+    let message = outcome.message();
+    assert!(message.contains("the outcome is unknown"), "{message}");
+}
+
+#[tokio::test]
 async fn nobody_there_is_exit_code_3_with_the_address_tried() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("it is bound");

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use control_plane::{
     simulation::{self, StoreCopy},
     store::{
-        About, AccessRecord, Answer, CALL_LIMIT, Commit, CommitService, ConfigRecord,
-        DiversionView, EventPage, EventQuery, HINTS_KEPT, Hint, Hints, Identify, Identity,
+        About, AccessRecord, Answer, CALL_LIMIT, Commit, CommitService, ConfigRecord, EventPage,
+        EventQuery, FeedReply, FeedRequest, HINTS_KEPT, Hint, Hints, Identify, Identity,
         JournalReply, JournalRequest, Presence, PutConfig, REPAIR_GRACE, Record, ReplicaId, Store,
         StoreError, SyncReply, SyncRequest, memory::MemoryStore,
     },
@@ -219,7 +219,7 @@ impl Store for Handle {
         put_access(expected: u64, next: AccessRecord) -> bool;
         earlier_config(revision: u64) -> Option<ConfigRecord>;
         heartbeat(presence: Presence) -> Vec<(ReplicaId, Presence)>;
-        share_diversions(own: Vec<DiversionView>) -> Vec<DiversionView>;
+        feed(request: FeedRequest) -> FeedReply;
         share_usage(own: UsageSnapshot) -> Vec<(ReplicaId, UsageSnapshot)>;
         hint_usage() -> ();
         journal(request: JournalRequest) -> JournalReply;
@@ -311,6 +311,10 @@ impl Store for Handle {
             }
             Ok(commit)
         })
+    }
+
+    fn is_shared(&self) -> bool {
+        true
     }
 
     fn usage_hints(&self) -> Hints {

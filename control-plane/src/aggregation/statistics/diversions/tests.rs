@@ -65,18 +65,17 @@ fn agents_add_up_by_reason_and_pop_for_ten_seconds() {
 }
 
 #[test]
-fn those_of_other_replicas_count_until_they_are_old() {
+fn those_of_other_replicas_count_until_they_are_replaced() {
     let figures = Statistics::default();
     let other = Statistics::default();
     record(&figures, "fra1-a", &report("east", Slow.into(), 10, 0));
     record(&other, "iad1-a", &report("east", Slow.into(), 20, 0));
-    figures
-        .diversions
-        .set_others(other.diversions.own(NOW), NOW);
+    figures.diversions.set_others(other.diversions.own(NOW));
     let own = (Slow, "fra1".to_owned(), 1, 1, 0);
     let others = (Slow, "iad1".to_owned(), 1, 2, 0);
     assert_eq!(shown(&figures, NOW), [own.clone(), others]);
-    assert_eq!(shown(&figures, NOW + SPAN / 2), [own]);
+    figures.diversions.set_others(Vec::new());
+    assert_eq!(shown(&figures, NOW), [own]);
 }
 
 #[test]

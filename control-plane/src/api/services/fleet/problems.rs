@@ -1,7 +1,10 @@
 //! Builds the list of problems that `rampctl status` and the dashboard show. Each problem names the
 //! command that gives more detail.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use fleet_config::secrets::Sight;
 use fleet_rules::{explain, ids::ServiceName, incident::rejections_matter};
@@ -30,6 +33,9 @@ const NAMED: usize = 5;
 /// For how many seconds an agent that has lost its connection is reported as a problem. The agent
 /// stays in the agent list for longer.
 const LOST_FOR: i64 = 3600;
+
+/// A replica is named as behind once its work has waited this long.
+const BEHIND_FROM: Duration = Duration::from_secs(2);
 
 /// The problems that have been found, with what each is about.
 #[derive(Default)]
@@ -106,6 +112,7 @@ pub(super) fn all(
     let what = "idle backends have unreachable endpoints";
     all.add(IdleBackend, plane.standbys.problems(), what);
     all.add(Incident, slow(plane), "backends are slow");
+    all.add(Other, behind(plane), "replicas are behind");
     all.add(Other, foreign(plane), "control planes use a different CA");
     all.add(Other, waiting(plane), "plans are waiting for approval");
     all.add(Other, empty_pops(fleet, agents), "POPs have no agent");
@@ -191,6 +198,19 @@ fn refusing(plane: &Plane) -> Vec<String> {
         })
     });
     refusing.collect()
+}
+
+fn behind(plane: &Plane) -> Vec<String> {
+    let replicas = plane.peers.replicas().into_iter();
+    let behind = replicas.filter(|(_, presence)| presence.behind >= BEHIND_FROM);
+    let behind = behind.map(|(replica, presence)| {
+        format!(
+            "replica {replica} is {} s behind, so its agents get decisions late: check its CPU \
+             and its connection to the store",
+            presence.behind.as_secs()
+        )
+    });
+    behind.collect()
 }
 
 /// Returns a problem for each replica whose CA this replica does not trust, because this replica

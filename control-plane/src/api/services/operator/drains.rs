@@ -1,11 +1,13 @@
 //! Implements region drains, which take a region out of traffic for a limited time, for one service
 //! or for all.
 
-use std::{collections::BTreeSet, sync::Arc};
+mod commit;
+
+use std::collections::BTreeSet;
 
 use fleet_rules::{
     ids::{RegionName, ServiceName},
-    steering::{Drain, SteeringInput, SteeringSettings},
+    steering::Drain,
 };
 use rampmeter_api::{convert::steering, v1};
 use tonic::{Code, Request, Status};
@@ -13,18 +15,11 @@ use tonic::{Code, Request, Status};
 use super::{fields, standing::StoredService};
 use crate::{
     api::{lookup, services::write_regions::move_writes},
-    decisions::{
-        commit::{ATTEMPTS, Attempt, ServiceRecord},
-        write_regions::{self, Change},
-    },
+    decisions::write_regions::{self, Change},
     grpc_errors,
     plane::Plane,
-    recovery::overrides,
     reporting::what_if,
-    state::{
-        config::{self, ActiveConfig},
-        events::Caller,
-    },
+    state::{config::ActiveConfig, events::Caller},
 };
 
 /// When a region drain is rejected for several services, the error message lists at most this many
@@ -75,32 +70,23 @@ pub(in crate::api) async fn set(
     warnings.extend(shedding(
         what_if::loss(&plane.reporting, &fleet, &region, services.clone(), true).await,
     ));
-    let mut done: Vec<(ServiceRecord, Option<Drain>)> = Vec::new();
-    for (standing, break_glass) in standings.into_iter().zip(checked) {
-        caller.broke_glass |= break_glass;
+    caller.broke_glass = checked.contains(&true);
+    let wanted = standings.into_iter().zip(checked);
+    let wanted = wanted.map(|(standing, break_glass)| {
         let drain = Drain {
             break_glass,
             ..drain.clone()
         };
-        let before = standing.known.steering.drains.get(&region).cloned();
-        let put = put(plane, &fleet, standing.known, &region, Some(drain), &caller).await;
-        match put {
-            Ok(known) => done.push((known, before)),
-            Err(error) => {
-                undo(plane, &fleet, done, &region, &caller).await;
-                return Err(error);
-            }
-        }
-    }
-    let names = done.iter().map(|(known, _)| known.name.as_str().to_owned());
-    let names: Vec<_> = names.collect();
-    let subject = format!("{region} of {}", names.join(", "));
-    fields::audit("DrainRegion", &subject, &caller);
+        (standing.known, Some(drain))
+    });
+    let call = ("DrainRegion", &caller);
+    let done = commit::all(plane, &fleet, &region, wanted.collect(), call).await?;
+    let names = Vec::from_iter(done.iter().map(|(name, _)| name.to_string()));
     write_regions::catch_up(plane, &fleet).await;
-    let changes = done.iter().filter_map(|(known, before)| {
+    let changes = done.iter().filter_map(|(name, before)| {
         let is_extended = before.as_ref().is_some_and(|before| before.expires > now);
-        let follows_role = fleet.file.services[&known.name].role_check.is_some();
-        write_regions::after_drain(plane, &fleet, &known.name, (&region, is_extended))
+        let follows_role = fleet.file.services[name].role_check.is_some();
+        write_regions::after_drain(plane, &fleet, name, (&region, is_extended))
             .filter(|_| !follows_role)
     });
     let (changes, done) = (changes.collect(), format!("{region} is drained"));
@@ -144,19 +130,13 @@ pub(super) async fn clear(
     }
     write_regions::catch_up(plane, &fleet).await;
     let unknown = unknown_writes(plane, &fleet, drained.iter().map(|known| &known.name));
-    let (mut services, mut changes) = (Vec::new(), Vec::new());
-    for known in drained {
-        let known = put(plane, &fleet, known, &region, None, &caller).await?;
-        changes.extend(write_regions::after_undrain(
-            plane,
-            &fleet,
-            &known.name,
-            &region,
-        ));
-        services.push(known.name.as_str().to_owned());
-    }
-    let subject = format!("{region} of {}", services.join(", "));
-    fields::audit("ClearDrain", &subject, &caller);
+    let wanted = drained.into_iter().map(|known| (known, None)).collect();
+    let done = commit::all(plane, &fleet, &region, wanted, ("ClearDrain", &caller)).await?;
+    let services = Vec::from_iter(done.iter().map(|(name, _)| name.to_string()));
+    let changes = done.iter().map(|(name, _)| name);
+    let changes =
+        changes.flat_map(|name| write_regions::after_undrain(plane, &fleet, name, &region));
+    let changes = changes.collect();
     let done = format!("the drain of {region} has ended");
     let mut warnings = follow(plane, &fleet, changes, false, &caller, &done).await?;
     warnings.extend(unknown);
@@ -297,65 +277,4 @@ fn check_all(
     } else {
         grpc_errors::overridable("DRAIN_REFUSED", &problem, message)
     })
-}
-
-/// Sets one service's drain of `region` in the store, or clears it if `drain` is `None`. Uses
-/// compare-and-swap, and retries if the service's record changed concurrently.
-async fn put(
-    plane: &Plane,
-    fleet: &ActiveConfig,
-    mut known: ServiceRecord,
-    region: &RegionName,
-    drain: Option<Drain>,
-    caller: &Caller,
-) -> Result<ServiceRecord, Status> {
-    let settings = settings(fleet, &known.name)?;
-    for _ in 0..ATTEMPTS {
-        let now = plane.clock.now();
-        let input = SteeringInput::Drain(region.clone(), drain.clone());
-        let attempt = known.try_commit(plane, &settings, input, now, Some(caller));
-        match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
-            Attempt::Done(_) | Attempt::Unchanged(_) => {
-                overrides::note(
-                    plane,
-                    overrides::of_steering(&known.name, region, &known.steering),
-                );
-                plane.evaluation_queue.urge_services([known.name.clone()]);
-                return Ok(known);
-            }
-            Attempt::Lost => {}
-        }
-    }
-    Err(grpc_errors::too_fast(known.name.as_str()))
-}
-
-/// Rolls back a region drain that succeeded for only some services, by restoring the drain that
-/// each of them had before, if any. A failure to roll back is only logged.
-async fn undo(
-    plane: &Plane,
-    fleet: &Arc<ActiveConfig>,
-    done: Vec<(ServiceRecord, Option<Drain>)>,
-    region: &RegionName,
-    caller: &Caller,
-) {
-    let caller = Caller {
-        reason: "rolled back because the region could not be drained for all services".to_owned(),
-        ..caller.clone()
-    };
-    for (known, before) in done {
-        let service = known.name.clone();
-        if let Err(error) = put(plane, fleet, known, region, before, &caller).await {
-            tracing::error!(
-                %service, %region, error = error.message(),
-                "failed to roll back a drain, so it stays active until it expires"
-            );
-        }
-    }
-}
-
-fn settings(fleet: &ActiveConfig, service: &ServiceName) -> Result<SteeringSettings, Status> {
-    let service = fleet.file.services.get(service);
-    service
-        .map(config::settings)
-        .ok_or_else(grpc_errors::no_config)
 }

@@ -24,7 +24,7 @@ use crate::{
 
 /// The maximum number of services whose state is read in one store call, so that the call does not
 /// time out.
-const CHUNK: usize = 100;
+const CHUNK: usize = 1000;
 
 /// Rejects a change that takes a write region out of traffic without moving its writes, unless the
 /// operator overrides this check with `break_glass`. Returns whether `break_glass` was needed. `doing`
@@ -101,7 +101,7 @@ impl<'a> StoredService<'a> {
             let backends = configured.flat_map(|service| service.backends.values());
             let request = SyncRequest {
                 read: backends.map(|backend| backend.name.clone()).collect(),
-                services: chunk.iter().map(|s| ((*s).clone(), None)).collect(),
+                services: chunk.iter().copied().cloned().collect(),
                 ..SyncRequest::default()
             };
             let reply = store_calls::sync(plane, request).await;
@@ -354,7 +354,6 @@ mod tests {
                 breaker,
                 last_transition: Bytes::new(),
             }),
-            others: Vec::new(),
         };
         let name = RegionName::new(name).expect("a name");
         (name, BackendRecord::of(state))
@@ -366,7 +365,6 @@ mod tests {
             epoch: 1,
             version: None,
             record: None,
-            others: Vec::new(),
         };
         StoredService {
             policy,

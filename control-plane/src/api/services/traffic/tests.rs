@@ -327,7 +327,7 @@ async fn a_counter_outlasts_the_tables_and_ends_with_its_route() {
     let plane = plane("'http://a'").await;
     report(&plane, [on(&plane, "/old", 500, 7)]);
     tokio::time::advance(2 * HISTORY).await;
-    plane.traffic.snapshot(false, plane.clock.now());
+    plane.traffic.take_unforwarded(false, plane.clock.now());
     assert!(routes(&plane, "500").await.is_empty());
     report(&plane, [on(&plane, "/old", 500, 1)]);
     let labels = r#"{service="pay",route="old",method="GET""#;

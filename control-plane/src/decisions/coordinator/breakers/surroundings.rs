@@ -1,60 +1,20 @@
 //! Provides the controller with what it needs beyond a backend's own statistics: the state of other
 //! regions, other backends, agents and health checks.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use fleet_rules::{
     AgentId, BackendName, Breaker, PopId, Timestamp, breaker::TrialCandidate,
     controller::Surroundings,
 };
-use tokio::time::Instant;
 
 use crate::{
     decisions::{
-        DecisionContext,
-        coordinator::{Coordinator, endpoint_health::EndpointHealth},
-        drills, health_checks, write_regions,
+        DecisionContext, coordinator::endpoint_health::EndpointHealth, drills, health_checks,
+        write_regions,
     },
     state::{config::ActiveConfig, store_calls},
-    store::ReplicaView,
 };
-
-/// The interval at which the agents in each POP are recounted.
-const COUNTED: Duration = Duration::from_secs(1);
-
-/// The number of connected agents in each POP.
-#[derive(Debug, Default)]
-pub(crate) struct Population {
-    pops: BTreeMap<PopId, u32>,
-    counted: Option<Instant>,
-}
-
-impl Population {
-    /// Returns the fraction of agents that are in the POPs selected by `which`. Only agents in the
-    /// POPs selected by `of` are considered.
-    pub(crate) fn share(&self, of: impl Fn(&PopId) -> bool, which: impl Fn(&PopId) -> bool) -> f64 {
-        let all = self.pops.iter().filter(|(pop, _)| of(pop));
-        let (part, all) = all.fold((0, 0), |(part, all), (pop, agents)| {
-            (part + if which(pop) { *agents } else { 0 }, all + agents)
-        });
-        f64::from(part) / f64::from(all.max(1))
-    }
-}
-
-impl Coordinator {
-    /// Adds the number of connected agents to each POP's statistics.
-    pub(super) fn count_agents(&mut self, figures: &mut ReplicaView) {
-        let population = &mut self.population;
-        let fresh = |counted: Instant| counted.elapsed() < COUNTED;
-        if !population.counted.is_some_and(fresh) {
-            population.counted = Some(Instant::now());
-            population.pops = self.ctx.peers.population();
-        }
-        for pop in &mut figures.fleet.pops {
-            pop.connected = population.pops.get(&pop.pop).copied().unwrap_or_default();
-        }
-    }
-}
 
 /// Answers the breaker controller's questions about the rest of the fleet, such as other backends,
 /// agents and health checks, while the controller evaluates one backend.

@@ -1,5 +1,4 @@
 use fleet_rules::latency::{Key, Keys, Response};
-use rampmeter_api::store::UsageSnapshot;
 
 use super::*;
 
@@ -23,18 +22,14 @@ services: {pay: {routes: [{path_prefix: /}], backends: {eu: {endpoints: ['http:/
     }
 
     fn record(&mut self, report: &v1::LatencyReport) -> Option<v1::Baselines> {
-        self.now = self.now + SHARED_FOR;
+        self.now = self.now + SHARED_EVERY;
         let pop = PopId::new("fra1").expect("a name");
         self.baselines.record(&self.fleet, &pop, report, self.now)
     }
 
     fn hear(&mut self, other: &mut Self) {
-        let usage = UsageSnapshot {
-            latency: other.baselines.snapshot(&other.fleet, other.now),
-            ..Default::default()
-        };
-        let others = [(ReplicaId::new("other"), usage)];
-        self.baselines.learn(&self.fleet, &others, self.now);
+        let snapshot = other.baselines.take_unforwarded(&other.fleet, other.now);
+        self.baselines.learn(&self.fleet, &snapshot, self.now);
     }
 
     /// Returns the mean latency, in whole hundreds of milliseconds, that a new agent is told.
@@ -74,6 +69,31 @@ fn replicas_add_up_their_agents_responses_and_count_each_once() {
     assert_eq!(other.tells(), None);
     other.record(&report(15, 150, false));
     assert_eq!(other.tells(), Some(1));
+}
+
+#[test]
+fn the_samples_of_every_backend_reach_the_other_replicas() {
+    let service = |n| {
+        format!(
+            "s{n:03}: {{routes: [{{path_prefix: /{n}}}], backends: {{eu: {{endpoints: ['http://a:1']}}}}}}"
+        )
+    };
+    let services = Vec::from_iter((0..300).map(service)).join(", ");
+    let yaml = format!("pops: {{fra1: {{region_order: [eu]}}}}\nservices: {{{services}}}");
+    let fleet = Fleet::parse_lenient(&yaml, "fleet.yaml").unwrap();
+    let Replica {
+        mut baselines, now, ..
+    } = Replica::new();
+    let pop = PopId::new("fra1").unwrap();
+    for n in (0..300).cycle().take(3000) {
+        let mut report = report(15, 150, false);
+        report.backend = format!("s{n:03}/eu");
+        baselines.record(&fleet, &pop, &report, now);
+    }
+    let snapshot = baselines.take_unforwarded(&fleet, now);
+    let reports = v1::LatencySnapshot::decode(&snapshot[..]).unwrap().reports;
+    let backends = std::collections::BTreeSet::from_iter(reports.iter().map(|one| &one.backend));
+    assert_eq!((backends.len(), reports.len()), (300, 300));
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Tests that the Redis load of a sync depends on the number of backends, and not on traffic or the
-//! number of agents.
+//! Tests the number of commands that calls cost Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +9,7 @@ use super::{RedisServer, Settings, Timeouts, join};
 use crate::store::{
     About, EventQuery, EventsKept, ReplicaId, Store, SyncRequest,
     redis::{Group, RedisStore},
-    testing::{Sample, backend, sync, view},
+    testing::{Sample, backend, sync},
 };
 
 /// Returns how often each Redis command was called since the statistics were last reset.
@@ -30,22 +29,14 @@ fn names() -> (Vec<BackendName>, Vec<ServiceName>) {
     (backends.collect(), services.collect())
 }
 
-async fn cost_of_sync(server: &RedisServer, requests: u32, agents: u32) -> BTreeMap<String, u64> {
-    let store = join(server, "a").await;
+#[tokio::test]
+async fn a_sync_costs_one_script_for_each_group() {
+    let server = RedisServer::start(&[]);
+    let store = join(&server, "a").await;
     let (backends, services) = names();
-    let mut view = view(requests.into());
-    view.fleet.agents_known = agents;
-    view.fleet.pops[0].agents = agents;
-    let of_service = Some(ServiceName::view(requests));
     let request = SyncRequest {
-        snapshots: backends
-            .into_iter()
-            .map(|name| (name, view.clone()))
-            .collect(),
-        services: services
-            .into_iter()
-            .map(|name| (name, of_service.clone()))
-            .collect(),
+        read: backends.clone(),
+        services: services.clone(),
         ..SyncRequest::default()
     };
     sync(&*store, request.clone()).await;
@@ -53,16 +44,7 @@ async fn cost_of_sync(server: &RedisServer, requests: u32, agents: u32) -> BTree
     for _ in 0..10 {
         sync(&*store, request.clone()).await;
     }
-    commands(server)
-}
-
-#[tokio::test]
-async fn a_sync_costs_the_same_whatever_the_traffic_and_the_number_of_agents() {
-    let server = RedisServer::start(&[]);
-    let calm = cost_of_sync(&server, 10, 1).await;
-    let busy = cost_of_sync(&server, 1_000_000, 5_000).await;
-    assert_eq!(calm, busy);
-    let (backends, services) = names();
+    let calm = commands(&server);
     let all = backends.into_iter().map(About::Backend);
     let all = all.chain(services.into_iter().map(About::Service));
     let groups: BTreeSet<_> = all.map(|about| Group::of(&about)).collect();
@@ -112,14 +94,7 @@ fn all_keys_of_a_group_are_in_one_slot() {
             let (_, rest) = key.split_once('{').expect("a tag");
             rest.split_once('}').expect("its end").0.to_owned()
         };
-        let nouns = [
-            "meta",
-            "records",
-            "registers",
-            "events",
-            "counts",
-            "hints:0",
-        ];
+        let nouns = ["meta", "records", "events", "counts", "hints:0"];
         let tags: BTreeSet<_> = nouns.map(|noun| tag(group.key(noun))).into();
         assert_eq!(tags.len(), 1);
     }

@@ -7,11 +7,11 @@ use test_support::soon;
 
 use super::{RedisServer, join};
 use crate::store::{
-    About, Commit, EventQuery, Hint, JournalRequest, REPAIR_GRACE, Store, StoreError, SyncRequest,
+    About, Commit, EventQuery, FeedRequest, Hint, JournalRequest, REPAIR_GRACE, Store, StoreError,
+    SyncRequest,
     redis::{Group, RedisStore},
     testing::{
-        self, Sample, State, backend, contract::wait_for, marked, open_until, read, sync, try_read,
-        until,
+        Sample, State, backend, contract::wait_for, marked, open_until, read, sync, try_read, until,
     },
 };
 
@@ -279,7 +279,7 @@ async fn is_named_and_hides_nothing<S: Sample>(stored: &str) {
     let key = Group::of(&bad.clone().into()).key("records");
     let _: u32 = server.run(&["HSET", &key, &format!("b:{stored}"), "garbage"]);
 
-    let asked = vec![(good, None), (bad.clone(), None)];
+    let asked = vec![good, bad.clone()];
     let reply = sync(&*b, S::request(asked, vec![])).await;
 
     let said = reply.corrupt[0].to_string();
@@ -375,20 +375,21 @@ async fn a_damaged_version_counts_as_lost_and_is_repaired() {
 }
 
 #[tokio::test]
-async fn registers_have_a_time_to_live_and_records_have_none() {
+async fn feeds_and_presence_have_a_time_to_live_and_records_have_none() {
     let server = RedisServer::start(&[]);
     let store = join(&server, "a").await;
     let name = backend("pay/us");
     commit(&store, &name, 1).await;
-    let request = SyncRequest {
-        snapshots: vec![(name.clone(), testing::view(1))],
-        ..SyncRequest::default()
+    let request = FeedRequest {
+        feed: "news",
+        add: vec!["one".into()],
+        ..FeedRequest::default()
     };
-    sync(&*store, request).await;
+    store.feed(request).await.unwrap();
     store.heartbeat(Default::default()).await.unwrap();
     let group = Group::of(&name.clone().into());
     let ttl = |key: String| -> i64 { server.run(&["PTTL", &key]) };
-    assert!((1..=3_000).contains(&ttl(group.key("registers"))));
+    assert!((1..=8_000).contains(&ttl(Group::FLEET.key("feed:news"))));
     assert!((1..=3_000).contains(&ttl(Group::FLEET.key("replicas"))));
     assert_eq!(ttl(group.key("records")), -1);
     assert_eq!(ttl(group.key("meta")), -1);

@@ -1,16 +1,15 @@
-//! Contract tests for the committed records and replica snapshots of backends and services.
+//! Contract tests for the committed records of backends and services.
 
 use std::assert_matches;
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use fleet_rules::Version;
 use futures_util::future::join_all;
-use test_support::soon;
 
 use super::{Fixture, wait_for};
 use crate::store::{
-    Commit, EventQuery, Hint, MAX_VERSION, ReplicaId, Store,
+    Commit, EventQuery, Hint, MAX_VERSION, Store,
     testing::{Sample, State, marked, read, sync},
 };
 
@@ -23,7 +22,6 @@ pub(in crate::store) async fn a_name_without_a_record_has_an_epoch<S: Sample>(
     assert!(state.epoch > 1_700_000_000_000, "seeded with the time");
     assert_eq!(state.version, None);
     assert_eq!(state.record, None);
-    assert!(state.others.is_empty());
 }
 
 pub(in crate::store) async fn a_commit_is_read_by_every_replica<S: Sample>(fixture: &impl Fixture) {
@@ -150,56 +148,6 @@ pub(in crate::store) async fn a_repeated_commit_is_recognised<S: Sample>(fixture
         ..EventQuery::default()
     };
     assert_eq!(b.events(query).await.expect("events").events, events());
-}
-
-pub(in crate::store) async fn a_view_is_replaced_and_read_by_the_others<S: Sample>(
-    fixture: &impl Fixture,
-) {
-    let a = fixture.join("a").await;
-    let b = fixture.join("b").await;
-    let name = S::called("us");
-    let write = |requests| S::request(vec![(name.clone(), Some(S::view(requests)))], vec![]);
-    let found = S::found(sync(&*a, write(1)).await);
-    assert_eq!(found.len(), 1, "what is written is also read");
-    assert!(found[0].others.is_empty(), "a has its own");
-
-    for _ in 0..3 {
-        let found = S::found(sync(&*a, write(5)).await);
-        assert!(found[0].others.is_empty());
-    }
-    sync(&*b, write(9)).await;
-
-    let of_a = ReplicaId::new("a");
-    let of_b = ReplicaId::new("b");
-    assert_eq!(read(&*b, &name).await.others, [(of_a, S::view(5))]);
-    assert_eq!(read(&*a, &name).await.others, [(of_b, S::view(9))]);
-    let other = read(&*b, &S::called("eu")).await;
-    assert!(other.others.is_empty(), "another name has none");
-}
-
-pub(in crate::store) async fn views_of_a_silent_replica_age_out<S: Sample>(fixture: &impl Fixture) {
-    let a = fixture.join("a").await;
-    let b = fixture.join("b").await;
-    let name = S::called("us");
-    let ask = |view| S::request(vec![(name.clone(), view)], vec![]);
-    let written = sync(&*a, ask(Some(S::view(1)))).await.now;
-    assert_eq!(read(&*b, &name).await.others.len(), 1);
-
-    // The upper bound applies to the last reply that has the view, because the next may come late.
-    let mut last_seen = written;
-    let gone = soon("the view ages out", async || {
-        let reply = sync(&*b, ask(None)).await;
-        let now = reply.now;
-        let is_gone = S::found(reply)[0].others.is_empty();
-        if !is_gone {
-            last_seen = now;
-        }
-        is_gone.then_some(now)
-    });
-    let age = gone.await.since(written);
-    assert!(age >= Duration::from_secs(3), "kept for {age:?} only");
-    let age = last_seen.since(written);
-    assert!(age < Duration::from_secs(5), "kept for {age:?}");
 }
 
 /// Returns a version from an epoch before the store's current one.

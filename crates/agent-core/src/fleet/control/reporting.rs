@@ -9,7 +9,6 @@ use super::Control;
 use crate::fleet::{
     backend_state::BackendState,
     link::{Due, Sources},
-    service_state::ServiceState,
 };
 
 /// The maximum number of trial request results that are buffered while the agent is disconnected
@@ -97,15 +96,7 @@ impl Control {
         };
         let calm_of = |backend_state: &BackendState| {
             let service = services.get(backend_state.backend.name.service());
-            // Report more often during a failover, because a region that takes over another's
-            // traffic may fill up at any moment.
-            let fails_over = |service_state: &ServiceState| {
-                let mut regions = service_state.service.regions.iter();
-                regions.any(|region| region.shared.stance.load().is_shut())
-            };
-            if service
-                .is_some_and(|service_state| service_state.rehearses() || fails_over(service_state))
-            {
+            if service.is_some_and(|service_state| service_state.is_moving()) {
                 hot
             } else {
                 calm

@@ -28,9 +28,12 @@ const STOOD_STILL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(in crate::fleet) struct Agenda {
     /// The backends that have requests, failures, a decision that changes over time, or something
-    /// to report. `awake_services` lists such services.
+    /// urgent to report. `awake_services` lists such services.
     pub(in crate::fleet) awake: BTreeSet<BackendName>,
     pub(super) awake_services: BTreeSet<ServiceName>,
+    /// The backends and services that only wait for the next steady-state report.
+    resting: BTreeSet<BackendName>,
+    resting_services: BTreeSet<ServiceName>,
     /// The index of the next backend in the round-robin check of idle backends.
     patrol: usize,
     /// When the background task last ran. A long gap reveals that the process was suspended.
@@ -44,6 +47,8 @@ impl Agenda {
         Self {
             awake: BTreeSet::new(),
             awake_services: BTreeSet::new(),
+            resting: BTreeSet::new(),
+            resting_services: BTreeSet::new(),
             patrol: 0,
             last_turn: now,
             stood_still: None,
@@ -65,6 +70,13 @@ impl Control {
         self.expire_endpoint_drains(now);
         self.watch_write_regions(now);
         self.wake_up();
+        let link = self.link.as_ref();
+        let is_report_due = link.is_some_and(|link| link.steady_schedule.due_at() <= now);
+        if is_report_due {
+            let agenda = &mut self.agenda;
+            agenda.awake.append(&mut agenda.resting);
+            agenda.awake_services.append(&mut agenda.resting_services);
+        }
         for name in std::mem::take(&mut self.agenda.awake) {
             let Some(backend_state) = self.backends.get_mut(&name) else {
                 continue;
@@ -80,7 +92,17 @@ impl Control {
             if backend_state.drain(now) || !backend_state.is_quiet() {
                 self.refresh(&name, now);
             } else if backend_state.is_awake(now) {
-                self.agenda.awake.insert(name);
+                let may_rest = !is_report_due
+                    && !backend_state.is_active(now)
+                    && !self
+                        .services
+                        .get(name.service())
+                        .is_some_and(|one| one.is_moving());
+                if may_rest {
+                    self.agenda.resting.insert(name);
+                } else {
+                    self.agenda.awake.insert(name);
+                }
             }
         }
         for name in std::mem::take(&mut self.agenda.awake_services) {
@@ -92,7 +114,11 @@ impl Control {
             let held = self.steerings.get(name.as_str());
             let outdated = service_state.is_outdated(held, valid_for, now);
             if service_state.is_awake() {
-                self.agenda.awake_services.insert(name.clone());
+                if is_report_due || service_state.is_active(now) {
+                    self.agenda.awake_services.insert(name.clone());
+                } else {
+                    self.agenda.resting_services.insert(name.clone());
+                }
             }
             if outdated {
                 self.steer(&name, now);

@@ -10,7 +10,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{End, PATIENCE, with_causes};
+use super::{End, PATIENCE, compression, with_causes};
 use crate::fleet::{credentials::Credentials, local::Identity};
 
 /// The interval between HTTP/2 keepalive pings.
@@ -162,7 +162,12 @@ impl Connection {
     /// incoming messages.
     pub(super) async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
         match self {
-            Self::Grpc(channel) => Ok(connect(channel.clone(), messages).await?.boxed()),
+            Self::Grpc(channel) => {
+                let (packer, mut unpacker) = compression::halves(MAX_MESSAGE_BYTES);
+                let messages = messages.map(move |request| packer.pack(request)).boxed();
+                let down = connect(channel.clone(), messages).await?;
+                Ok(down.map(move |response| unpacker.unpack(response?)).boxed())
+            }
             Self::Simulated(url) => crate::simulation::network()
                 .map(|network| network.call_replica(url, messages))
                 .ok_or_else(|| Status::unavailable("the simulation has ended")),

@@ -1,6 +1,7 @@
 //! Implements `rampctl drill failover --all-services`, which runs one drill for each service in a
 //! region. If any drill reaches its safety limit, rampctl stops all the drills.
 
+use futures_util::{StreamExt, stream};
 use rampmeter_api::v1::{Drill, DrillState, Fate, ListDrillsResponse, StartDrillRequest};
 use tokio::time::{Instant, sleep};
 
@@ -13,6 +14,9 @@ use crate::{
     view::regions,
 };
 
+/// The most calls at once, which a control plane accepts on one connection.
+const AT_ONCE: usize = 256;
+
 pub(in crate::commands) async fn whole_region(
     client: &Client,
     output: Output,
@@ -24,34 +28,42 @@ pub(in crate::commands) async fn whole_region(
         Box::pin(std::future::pending()),
     ));
     let mut drills = start(client, io, args).await?;
-    let mut following = Following {
-        client,
-        service: String::new(),
-        events: None,
-        answered: Instant::now(),
-    };
+    let mut answered = Instant::now();
     let is_running = |drill: &Drill| drill.state() == DrillState::Running;
     while drills.iter().any(is_running) {
         sleep(CHECK_EVERY).await;
         let latest = match last_of_each(client, String::new()).await {
             Ok(answer) => answer.drills,
-            Err(_) if following.answered.elapsed() < PATIENCE => continue,
+            Err(_) if answered.elapsed() < PATIENCE => continue,
             Err(failure) => return Err(left_alone(&drills[0], &failure)),
         };
-        following.answered = Instant::now();
+        answered = Instant::now();
         let tripped = drills
             .iter()
             .find(|drill| drill.state() == DrillState::GuardTripped);
         let reason =
             tripped.map(|drill| format!("the drill of {} reached its safety limit", drill.backend));
         let reason = reason.or_else(|| interrupted.is_finished().then(|| BY_CTRL_C.to_owned()));
-        for drill in drills.iter_mut().filter(|drill| is_running(drill)) {
-            *drill = match (&reason, latest.iter().find(|one| one.id == drill.id)) {
+        let (reason, latest) = (reason.as_deref(), &latest);
+        let updates = drills.iter_mut().filter(|drill| is_running(drill));
+        let updates = updates.map(|drill| async move {
+            let mut following = Following {
+                client,
+                service: String::new(),
+                events: None,
+                answered,
+            };
+            *drill = match (reason, latest.iter().find(|one| one.id == drill.id)) {
                 (Some(reason), _) => following.stop(drill.clone(), reason).await?,
                 (None, Some(latest)) => latest.clone(),
                 (None, None) => following.poll(drill.clone()).await?,
             };
-        }
+            Ok(())
+        });
+        // One failed call must not keep the other drills from stopping.
+        let updates = stream::iter(Vec::from_iter(updates)).buffer_unordered(AT_ONCE);
+        let results: Vec<Result<(), Failure>> = updates.collect().await;
+        results.into_iter().collect::<Result<(), _>>()?;
     }
     interrupted.abort();
     let judged = drills
@@ -78,8 +90,7 @@ pub(in crate::commands) async fn whole_region(
 async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<Drill>, Failure> {
     let region = args.region.clone();
     let template = start_request(client, args)?;
-    let mut drills = Vec::new();
-    let mut refusal = None;
+    let mut starts = Vec::new();
     for loss in predict(client, &region, None, None).await?.services {
         let service = loss.service;
         let prediction = loss.peak.unwrap_or_default();
@@ -95,12 +106,18 @@ async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<D
                 backend: format!("{service}/{region}"),
                 ..template.clone()
             });
-            match client.answer(client.operator().start_drill(request).await) {
-                Ok(answer) => drills.extend(answer.drill),
-                Err(failure) => {
-                    io.warn(&format!("skipping {service}: {}", refusal.insert(failure)))?;
-                }
-            }
+            starts.push(async move {
+                let answer = client.operator().start_drill(request).await;
+                (service, client.answer(answer))
+            });
+        }
+    }
+    let answers: Vec<_> = stream::iter(starts).buffered(AT_ONCE).collect().await;
+    let (mut drills, mut refusal) = (Vec::new(), None);
+    for (service, answer) in answers {
+        match answer {
+            Ok(answer) => drills.extend(answer.drill),
+            Err(failure) => io.warn(&format!("skipping {service}: {}", refusal.insert(failure)))?,
         }
     }
     if drills.is_empty() {

@@ -49,6 +49,12 @@ pub fn hot_reports(agents: usize) -> Duration {
     for_each(HOT_FOR_EACH, agents).clamp(HOT_REPORTS, CALM_REPORTS)
 }
 
+/// Returns the regular interval between evaluations while `count` backends and services have a problem. It grows
+/// with their number, so that a region's outage does not keep the control plane from what is urgent.
+pub fn hot_evaluations(count: usize) -> Duration {
+    hot_reports(count)
+}
+
 /// Returns the time allowed for a fleet of this size to acknowledge a control-plane decision. The
 /// first half is reserved for sending the decision to all agents, and the second half for their
 /// acknowledgements.

@@ -4,9 +4,9 @@ use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 use control_plane::store::{
-    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, DiversionView, EventPage,
-    EventQuery, Hints, Identify, Identity, JournalReply, JournalRequest, Presence, PutConfig,
-    Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, EventPage, EventQuery,
+    FeedReply, FeedRequest, Hints, Identify, Identity, JournalReply, JournalRequest, Presence,
+    PutConfig, Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
 };
 use fleet_rules::{BackendName, Steering, Version, ids::ServiceName};
 use rampmeter_api::store::UsageSnapshot;
@@ -48,13 +48,17 @@ impl Store for Hanging {
         heartbeat(presence: Presence) -> Vec<(ReplicaId, Presence)>;
         share_usage(own: UsageSnapshot) -> Vec<(ReplicaId, UsageSnapshot)>;
         hint_usage() -> ();
-        share_diversions(own: Vec<DiversionView>) -> Vec<DiversionView>;
+        feed(request: FeedRequest) -> FeedReply;
         journal(request: JournalRequest) -> JournalReply;
         access() -> Option<AccessRecord>;
         put_access(on: u64, next: AccessRecord) -> bool;
         earlier_config(revision: u64) -> Option<ConfigRecord>;
         is_durable() -> bool;
         identify(ask: Identify) -> Option<Identity>;
+    }
+
+    fn is_shared(&self) -> bool {
+        true
     }
 
     fn usage_hints(&self) -> Hints {
