@@ -24,9 +24,9 @@ class Cost:
     two_threads_to_one: float
 
 
-def seconds_per_request(server: Server, load_cores: str) -> float:
+def seconds_per_request(server: Server, load_cores: str, *flags: str) -> float:
     before = server.cpu_seconds()
-    load = ["taskset", "-c", load_cores, "wrk", "-t1", "-c64", "-d1", f"http://{HOST}:{server.port}/cart"]
+    load = ["taskset", "-c", load_cores, "wrk", "-t1", "-c64", "-d1", *flags, f"http://{HOST}:{server.port}/cart"]
     said = subprocess.check_output(load, text=True)
     served = re.search(r"([1-9]\d*) requests in", said)
     if not served or "Non-2xx" in said:
@@ -62,4 +62,32 @@ def measure(rounds: int) -> dict[str, Cost]:
             statistics.median(turn[kind, "two"] / turn[kind, "one"] for turn in turns),
         )
         for kind in gateways.KINDS
+    }
+
+
+def with_services(counts: list[int], rounds: int) -> dict[int, tuple[float, float]]:
+    """Returns the agent's CPU time per request and its ratio to nginx's, for each number of busy services."""
+    core, *others = [str(core) for core in sorted(os.sched_getaffinity(0))]
+    load_cores = ",".join(others)
+    with Processes() as processes:
+        backend = gateways.nginx_server(processes, f"return 200 {'a' * 1024};", cores=load_cores)
+        backend.await_port()
+        sides = {}
+        for count in counts:
+            paths = f"function request() return wrk.format(nil, '/' .. math.random(0, {count - 1}) .. '/cart') end"
+            flags = ["-s", str(processes.write(f"{count}.lua", paths))]
+            setup = gateways.Setup([[backend.port]], cores=core, services=count)
+            for kind in ("Rampmeter", "nginx"):
+                sides[kind, count] = gateways.start(kind, processes, setup)[0], flags
+        time.sleep(SETTLE_SECONDS)
+        turns = [
+            {key: seconds_per_request(server, load_cores, *flags) for key, (server, flags) in sides.items()}
+            for _ in range(rounds + 1)
+        ][1:]
+    return {
+        count: (
+            statistics.median(turn["Rampmeter", count] for turn in turns),
+            statistics.median(turn["Rampmeter", count] / turn["nginx", count] for turn in turns),
+        )
+        for count in counts
     }

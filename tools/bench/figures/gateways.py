@@ -31,6 +31,8 @@ class Setup:
     workers: tuple[int, ...] = ()
     """The number of workers of an endpoint in each region, if overload is possible. Only HAProxy is told it."""
     has_health_check: bool = False
+    services: int = 1
+    """Rampmeter and nginx send the paths below `/N/` to the Nth copy of the service."""
 
 
 def program(name: str) -> str:
@@ -60,7 +62,8 @@ def rampmeter(processes: Processes, setup: Setup) -> list[Server]:
     pops = {f"pop{nth}": {"region_order": list(backends)} for nth in range(min(POPS, setup.gateways))}
     redis = processes.free_port()
     processes.start(["redis-server", "--bind", HOST, "--port", redis, "--dir", processes.folder], redis).await_port()
-    file = processes.write(f"{redis}.json", json.dumps({"pops": pops, "services": {"shop": service}}))
+    copies = {f"shop{nth}": service | {"routes": [{"path_prefix": f"/{nth}/"}]} for nth in range(1, setup.services)}
+    file = processes.write(f"{redis}.json", json.dumps({"pops": pops, "services": {"shop": service} | copies}))
     plane = [program("control-plane"), "--config", file, "--store", f"redis://{HOST}:{redis}/0", "--http", f"{HOST}:0"]
     urls = []
     for grpc in [processes.free_port() for _ in range(REPLICAS)]:
@@ -196,7 +199,7 @@ def nginx_server(processes: Processes, rules: str, upstream: str = "", workers: 
     port = processes.free_port()
     modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     text = f"""
-        daemon off; pid {port}.pid; worker_processes {workers}; events {{ worker_connections 1000; }}
+        daemon off; pid {port}.pid; worker_processes {workers}; events {{ worker_connections 8000; }}
         http {{
           access_log off; keepalive_requests 1000000000;
           {" ".join(f"{module}_temp_path {module};" for module in modules)}
@@ -210,11 +213,15 @@ def nginx_server(processes: Processes, rules: str, upstream: str = "", workers: 
 def nginx(processes: Processes, setup: Setup) -> list[Server]:
     """Starts nginx for the first region alone, because only its CPU time is measured."""
     servers = "".join(f"server {HOST}:{port}; " for port in setup.regions[0])
-    upstream = f"upstream shop {{ {servers} keepalive 512; keepalive_requests 1000000000; }}"
+    pool = f"{{ {servers} keepalive 512; keepalive_requests 1000000000; }}"
+    upstream = f"upstream shop {pool}"
     rules = """
         proxy_pass http://shop; proxy_http_version 1.1; proxy_set_header Connection '';
         proxy_set_header Host $http_host; proxy_set_header Via '1.1 edge';
         proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;"""
+    for nth in range(1, setup.services):
+        upstream += f"upstream shop{nth} {pool}"
+        rules += f"location /{nth}/ {{ proxy_pass http://shop{nth}; }}"
     return [nginx_server(processes, rules, upstream, setup.threads, setup.cores) for _ in range(setup.gateways)]
 
 

@@ -6,6 +6,7 @@ import random
 import re
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -64,8 +65,9 @@ class Outcome:
 class Clients:
     """Sends requests at random times to random gateways, without waiting for earlier responses."""
 
-    def __init__(self, ports: list[int]) -> None:
+    def __init__(self, ports: list[int], path: Callable[[], str] = lambda: "/cart") -> None:
         self.ports = ports
+        self.path = path
         self.idle: defaultdict[int, list[Connection]] = defaultdict(list)
         self.dice = random.Random(1)
 
@@ -85,7 +87,7 @@ class Clients:
         return int(head.split()[1])
 
     async def call(self, port: int, method: str, priority: str, due: float) -> Outcome:
-        request = f"{method} /cart HTTP/1.1\r\nhost: shop\r\nx-priority: {priority}\r\n"
+        request = f"{method} {self.path()} HTTP/1.1\r\nhost: shop\r\nx-priority: {priority}\r\n"
         request += "content-length: 0\r\n\r\n" if method == "POST" else "\r\n"
         began, status = time.monotonic(), 0
         with contextlib.suppress(OSError, EOFError):
