@@ -261,7 +261,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes back a service's memory, and schedules its next evaluations. They are relative to the start of the
+    /// Takes back a service's memory, and schedules its next evaluations. Each wait counts from the start of the
     /// round, so that what was evaluated together falls due together again.
     fn finish(&mut self, done: Evaluation) {
         let (service, now) = (done.service.name, Instant::now());
