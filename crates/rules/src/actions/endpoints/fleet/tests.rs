@@ -423,6 +423,14 @@ fn an_endpoint_that_was_out_briefly_returns_as_quickly() {
 }
 
 #[test]
+fn two_slow_endpoints_among_many_do_not_excuse_each_other() {
+    let mut fleet = Fleet::new(6, 10);
+    fleet.is_slow = |r| r.endpoint < 2;
+    fleet.run(4, |_| End::Served);
+    assert_eq!(fleet.everywhere(), [0, 1]);
+}
+
+#[test]
 fn slowness_ejects_an_endpoint_once_it_has_outlasted_a_pause() {
     for (seconds, changes) in [(1, &[][..]), (4, &[(0, Change::Ejected)])] {
         let mut fleet = Fleet::new(3, 10);
