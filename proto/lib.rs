@@ -20,6 +20,7 @@ pub mod envoy;
 mod fold;
 #[cfg(feature = "json")]
 pub mod json;
+pub mod precision;
 mod problems;
 mod write_region;
 

@@ -151,7 +151,7 @@ where
 {
     let inbound = up.enumerate().map(|(nth, message)| match nth {
         0 => Inbound::first(message.encode_to_vec().into()),
-        _ => Inbound::later(&message.encode_to_vec()),
+        _ => Inbound::later(&message.encode_to_vec(), &mut Default::default()),
     });
     let down = grpc::start(Arc::clone(&plane), &Extensions::new(), inbound).await?;
     Ok(down.map(|sent| {

@@ -6,7 +6,10 @@ use fleet_rules::backpressure::{
     Timings, speed,
 };
 
-use crate::v1;
+use crate::{
+    precision::{coarse, fine},
+    v1,
+};
 
 /// The maximum to which numbers in received messages are clamped. It is above any realistic count,
 /// rate or time.
@@ -35,7 +38,7 @@ impl From<Step> for v1::FlowStep {
             age: 0,
             sent: step.sent as u32,
             answered: step.answered as u32,
-            speed: step.speed as f32,
+            speed: fine(step.speed) as f32,
             wasted: step.wasted as u32,
             lost: step.lost as u32,
             lost_speed: step.lost_speed as f32,
@@ -43,9 +46,9 @@ impl From<Step> for v1::FlowStep {
             ended: step.ended as u32,
             timings: (step.timings.responses > 0.0).then_some(v1::Timings {
                 responses: step.timings.responses as u32,
-                slowness: step.timings.slowness as f32,
+                slowness: coarse(step.timings.slowness) as f32,
                 known: step.timings.known as u32,
-                delay: step.timings.delay as f32,
+                delay: coarse(step.timings.delay) as f32,
             }),
         }
     }

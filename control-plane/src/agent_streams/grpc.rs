@@ -21,7 +21,7 @@ use futures_util::Stream;
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body, Frame};
 use prost::Message;
-use rampmeter_api::{compression, v1};
+use rampmeter_api::{compression::Bases, v1};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Extensions, Status};
 use tonic_types::StatusExt;
@@ -103,15 +103,17 @@ impl Inbound {
         })
     }
 
-    /// Decodes any message after the first of a stream.
-    pub(crate) fn later(bytes: &[u8]) -> Result<Self, Status> {
+    /// Decodes any message after the first of a stream, whose earlier patches are in `bases`.
+    pub(crate) fn later(bytes: &[u8], bases: &mut Bases) -> Result<Self, Status> {
         let mut request = v1::ConnectRequest::decode(bytes).map_err(unreadable)?;
         let mut size = bytes.len();
-        if !request.compressed.is_empty() {
-            let bytes = compression::decompress(&request.compressed, &[], MESSAGE_LIMIT);
-            let bytes = bytes.map_err(unreadable)?;
-            request = v1::ConnectRequest::decode(&bytes[..]).map_err(unreadable)?;
-            size = bytes.len();
+        if let Some(patch) = request.patch.take() {
+            // A patch of any other kind stays in memory as a base.
+            let limit = match patch.kind() {
+                v1::PatchKind::Unspecified => MESSAGE_LIMIT,
+                _ => 2 * REPORT_LIMIT,
+            };
+            (request, size) = bases.unpack(&patch, limit).map_err(unreadable)?;
         }
         Ok(Self {
             size,

@@ -60,3 +60,47 @@ impl Patches {
         patch
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KIND: v1::PatchKind = v1::PatchKind::FleetFile;
+
+    fn config(revision: u64) -> v1::ConnectResponse {
+        let line = |n: u64| format!("{:x}\n", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let config = v1::Config {
+            revision,
+            yaml: (0..1000).map(line).collect(),
+            unchanged: false,
+        };
+        v1::connect_response::Message::Config(config).into()
+    }
+
+    #[test]
+    fn each_stream_gets_a_patch_against_what_it_has() {
+        let patches = Patches::default();
+        let mut streams = <[(Bytes, compression::Bases); 3]>::default();
+        let mut send = |stream: usize, revision| {
+            let (base, received) = &mut streams[stream];
+            let sent = patches.pack(KIND, base, config(revision).encode_to_vec().into());
+            let patch = v1::ConnectResponse::decode(&sent[..]).unwrap().patch;
+            let (read, _) = received.unpack(&patch.unwrap(), 1 << 20).unwrap();
+            assert_eq!(config(revision), read);
+            sent
+        };
+        assert_eq!(send(0, 1).as_ptr(), send(1, 1).as_ptr(), "they share it");
+        assert!(send(0, 2).len() < 100);
+        assert!(send(2, 2).len() > 5000, "it has no base");
+        for stream in 0..3 {
+            assert!(send(stream, 3).len() < 100);
+        }
+    }
+
+    #[test]
+    fn a_small_message_leaves_the_base_alone() {
+        let (mut base, small) = (Bytes::from("base"), Bytes::from("small"));
+        assert_eq!(Patches::default().pack(KIND, &mut base, small), "small");
+        assert_eq!(base, "base");
+    }
+}

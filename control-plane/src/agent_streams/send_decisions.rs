@@ -258,7 +258,7 @@ impl Writer {
             },
             acknowledge_within: Some(duration(pace::acknowledge_within(agents))),
             heartbeat_after: Some(duration(pace::heartbeat_after(agents))),
-            reads_compressed: true,
+            reads_patches: true,
         }
     }
 
@@ -334,12 +334,25 @@ impl Writer {
     }
 
     fn send_allowances(&mut self) {
-        let message = v1::ConnectResponse {
-            allowances: self.session.allowances.take(),
+        let Some(mut allowances) = self.session.allowances.take() else {
+            return;
+        };
+        let encode = |allowances| {
+            let message = v1::ConnectResponse {
+                allowances: Some(allowances),
+                ..Default::default()
+            };
+            Bytes::from(message.encode_to_vec())
+        };
+        let checks = v1::Allowances {
+            connection_checks: allowances.connection_checks.take(),
             ..Default::default()
         };
-        if message.allowances.is_some() {
-            self.waiting.push_back(message.encode_to_vec().into());
+        if allowances != v1::Allowances::default() {
+            self.waiting.push_back(encode(allowances));
+        }
+        if checks.connection_checks.is_some() {
+            self.send_patched(v1::PatchKind::Connections, encode(checks));
         }
     }
 

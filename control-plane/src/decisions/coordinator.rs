@@ -59,13 +59,16 @@ use crate::{
 /// The most backends, and the most services, in a round. A round grows by this number for each millisecond that
 /// the store needs to respond, up to `LARGEST_ROUND`. An urgent backend thus waits about as long for healthy
 /// ones as for the store, and a distant replica gets as much done as a near one.
-const ROUND: usize = 16;
+const ROUND: usize = 64;
 const LARGEST_ROUND: usize = 2048;
 
 /// The minimum time between a service's evaluations when they are triggered by evaluations of its
 /// backends. Without this limit, every report about a failing backend would also trigger an
 /// evaluation of its service.
 const ALONG: Duration = Duration::from_millis(50);
+
+/// Evaluations without a problem fall due at multiples of this time, so that they share their rounds.
+const BEAT: Duration = Duration::from_millis(100);
 
 /// The state that the decision loop keeps between rounds.
 struct Coordinator {
@@ -82,6 +85,7 @@ struct Coordinator {
     hot: HashSet<About>,
     circumstances: Circumstances,
     round_size: usize,
+    began: Instant,
     /// The configuration revision and the time of the last clean-up, which discards the state of
     /// backends and services that are no longer configured.
     cleaned: (u64, Instant),
@@ -108,6 +112,7 @@ pub(crate) async fn run(ctx: Arc<DecisionContext>) {
         hot: HashSet::new(),
         circumstances: Circumstances::new(),
         round_size: ROUND,
+        began: Instant::now(),
         cleaned: (0, Instant::now()),
     };
     loop {
@@ -173,7 +178,7 @@ impl Coordinator {
         }
         evaluations.iter_mut().for_each(Evaluation::measure);
         let ctx = self.ctx.clone();
-        let own = SharedViews::encode(&ctx, &evaluations);
+        let own = SharedViews::encode(&ctx, &mut evaluations);
         let asked = Instant::now();
         let exchanged = self.beside_commits(views.exchange(&ctx, own)).await;
         let waited = asked.elapsed();
@@ -268,9 +273,14 @@ impl Coordinator {
         for next in done.next {
             match next {
                 Next::Regular(about, wait, is_hot) => {
+                    let mut at = done.start + wait;
+                    if wait >= CALM {
+                        let past_beat = (at - self.began).as_nanos() % BEAT.as_nanos();
+                        at -= Duration::from_nanos_u128(past_beat);
+                    }
                     match about.clone() {
-                        About::Backend(name) => self.due.at(name, done.start + wait),
-                        About::Service(name) => self.due_services.at(name, done.start + wait),
+                        About::Backend(name) => self.due.at(name, at),
+                        About::Service(name) => self.due_services.at(name, at),
                         About::Fleet => {}
                     }
                     if is_hot {

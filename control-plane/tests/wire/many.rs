@@ -182,3 +182,23 @@ async fn the_status_names_a_replica_that_is_behind() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_statistics_of_a_silent_replica_expire() {
+    let store = MemoryStore::new(ReplicaId::new("one"));
+    let other = Switched::new(store.join(ReplicaId::new("two")));
+    let one = Many::start("one", Switched::new(store)).await;
+    let two = Many::start("two", other).await;
+    let mut agent = two.replica.agent("f2", "fra1").await;
+    let demand = async || {
+        let backend = one.replica.backend("s0/us-east").await;
+        backend.traffic.unwrap_or_default().demand_per_second
+    };
+    soon("the other replica's demand arrives", async || {
+        agent.report("s0/us-east", 100, 0).await;
+        (demand().await > 0.0).then_some(())
+    })
+    .await;
+    two.replica.stop().await;
+    soon("it is gone", async || (demand().await <= 0.0).then_some(())).await;
+}

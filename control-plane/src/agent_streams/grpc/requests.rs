@@ -10,6 +10,7 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt};
 use http_body::Body as _;
+use rampmeter_api::compression::Bases;
 use tonic::{Status, body::Body};
 
 use super::{Inbound, PREFIX};
@@ -21,12 +22,12 @@ pub(super) const MESSAGE_LIMIT: usize = 4 << 20;
 /// Decodes a request body as a stream of agent messages. The stream must not be polled after an
 /// error.
 pub(super) fn of_agent(body: Body) -> impl Stream<Item = Result<Inbound, Status>> + Unpin {
-    let mut is_first = true;
+    let (mut is_first, mut bases) = (true, Bases::default());
     Messages::new(body, MESSAGE_LIMIT).map(move |bytes| {
         if std::mem::take(&mut is_first) {
             Inbound::first(bytes?)
         } else {
-            Inbound::later(&bytes?)
+            Inbound::later(&bytes?, &mut bases)
         }
     })
 }

@@ -30,7 +30,7 @@ use crate::store::{CallerView, ServiceView};
 
 /// The period over which a service's request rate is averaged. It spans three of the reports that
 /// agents send once per second, and is long enough to measure 100 requests per second to within 6%.
-const DEMAND_SPAN: Duration = Duration::from_secs(3);
+pub(crate) const DEMAND_SPAN: Duration = Duration::from_secs(3);
 
 /// The interval at which agents report in steady state. An agent's first report is assumed to cover
 /// this period.

@@ -19,7 +19,7 @@ use fleet_rules::{
     rules::{Exception, Mechanism},
     steering::DrillState,
 };
-use rampmeter_api::v1;
+use rampmeter_api::{precision::coarse, v1};
 
 use super::{
     coverage::Coverage,
@@ -42,6 +42,9 @@ const YOUNG: Duration = Duration::from_secs(5);
 
 /// Without a limit or a request in flight, a backend's requests are forwarded from this rate per second.
 const FORWARDED_FROM: f64 = 0.05;
+
+/// How often a calm backend's snapshot is forwarded while it has no new requests.
+const FORWARDED_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Pool {
@@ -90,8 +93,9 @@ pub(super) struct Pool {
 struct Unforwarded {
     steps: BTreeMap<u64, Step>,
     capped_arrivals: u32,
-    /// The number of that snapshot.
+    /// The number and the time of that snapshot.
     sequence: u64,
+    since: Timestamp,
 }
 
 impl Pool {
@@ -195,12 +199,14 @@ impl Pool {
         now: Timestamp,
     ) -> Option<v1::LimitSnapshot> {
         let (steps, demand) = (std::mem::take(&mut self.unforwarded.steps), self.own.demand);
-        let is_used =
-            !steps.is_empty() || demand.in_flight > 0.0 || demand.rate() >= FORWARDED_FROM;
-        if !is_used && !self.is_restricted() {
+        let is_due = self.is_hot(now) || now.since(self.unforwarded.since) >= FORWARDED_AGAIN_AFTER;
+        let has_news = !steps.is_empty() || demand.in_flight > 0.0 || self.is_restricted();
+        let is_renewed = is_due && demand.rate() >= FORWARDED_FROM;
+        if !has_news && !is_renewed {
             return None;
         }
         self.unforwarded.sequence += 1;
+        self.unforwarded.since = now;
         let mut snapshot = v1::LimitSnapshot::from(demand);
         snapshot.backend = name.to_string();
         snapshot.memory = Some(self.algorithm.memory().into());
@@ -225,6 +231,9 @@ impl Pool {
         flow.capped_arrivals = std::mem::take(&mut self.unforwarded.capped_arrivals);
         flow.capped = self.capped;
         self.own.write(&mut snapshot);
+        if !self.is_restricted() {
+            round(&mut snapshot);
+        }
         Some(snapshot)
     }
 
@@ -358,6 +367,21 @@ impl Pool {
                 || limit.demand.waiting > 0.0
                 || limit.demand.in_flight + 1.0 > limit.memory.slots
         })
+    }
+}
+
+/// Rounds the figures that change in every snapshot.
+fn round(snapshot: &mut v1::LimitSnapshot) {
+    let rates = snapshot.wanted.iter_mut().chain(&mut snapshot.need);
+    let means = [
+        &mut snapshot.answered,
+        &mut snapshot.mean_in_flight,
+        &mut snapshot.agents,
+    ];
+    let memory = snapshot.memory.iter_mut();
+    let memory = memory.flat_map(|one| [&mut one.places, &mut one.base_seconds]);
+    for figure in rates.chain(means).chain(memory) {
+        *figure = coarse((*figure).into()) as f32;
     }
 }
 

@@ -25,6 +25,7 @@ use super::{
     evaluation::{Evaluation, Next, Wait},
 };
 use crate::{
+    aggregation::statistics::services::DEMAND_SPAN,
     decisions::{
         DecisionContext,
         commit::{ATTEMPTS, Attempt, ServiceRecord},
@@ -215,7 +216,7 @@ impl Evaluation {
         held.breakers = regions.versions();
         let demand = figures.demand().total();
         let before = std::mem::replace(&mut held.demand, demand);
-        let jumps = (demand - before).abs() > STEADY * before.max(demand);
+        let jumps = has_jumped(before, demand);
         let steering = &held.known.steering;
         let rehearsed = steering.running_drill().is_some();
         if rehearsed {
@@ -372,6 +373,13 @@ impl ServiceSteering {
     }
 }
 
+/// Returns whether a service's demand has changed by more than [`STEADY`], and by more than chance explains.
+fn has_jumped(before: f64, demand: f64) -> bool {
+    let larger = before.max(demand);
+    let deviation = (larger / DEMAND_SPAN.as_secs_f64()).sqrt();
+    (demand - before).abs() > (STEADY * larger).max(2.0 * deviation)
+}
+
 /// Estimates how much demand comes from POPs that are cut off from their first-choice region. A POP
 /// is cut off if its own breaker blocks the region while the fleet-wide breaker does not. Returns a
 /// share from 0 to 1 for each group of POPs with the same region order.
@@ -463,4 +471,19 @@ fn of_orders(
         (order, demand.unwrap_or_default())
     });
     with_demand.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_jumped;
+
+    #[test]
+    fn the_chance_arrivals_of_thin_traffic_are_no_jump() {
+        for (before, demand) in [(3.0, 4.3), (1.0, 0.3), (10.0, 7.0), (100.0, 115.0)] {
+            assert!(!has_jumped(before, demand), "{before} to {demand}");
+        }
+        for (before, demand) in [(0.0, 2.0), (3.0, 9.0), (100.0, 130.0), (100.0, 75.0)] {
+            assert!(has_jumped(before, demand), "{before} to {demand}");
+        }
+    }
 }

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use fleet_rules::Timestamp;
 use prost::Message;
-use rampmeter_api::store::{NamedSnapshot, StatisticsUpdate};
+use rampmeter_api::{
+    precision::fine,
+    store::{NamedSnapshot, StatisticsUpdate},
+};
 
 use super::{CALM, evaluation::Evaluation};
 use crate::{
@@ -32,11 +35,12 @@ impl SharedViews {
         }
     }
 
-    /// Returns this replica's update for a round, or `None` if it decides alone.
-    pub(super) fn encode(ctx: &StateContext, evaluations: &[Evaluation]) -> Option<Vec<u8>> {
+    /// Returns this replica's update for a round, or `None` if it decides alone. Rounds the rates first.
+    pub(super) fn encode(ctx: &StateContext, evaluations: &mut [Evaluation]) -> Option<Vec<u8>> {
         if !ctx.store.is_shared() || isolation::is_isolated(ctx) {
             return None;
         }
+        evaluations.iter_mut().for_each(round);
         let mut update = StatisticsUpdate::default();
         let mut add = |name: &str, snapshot: Option<Vec<u8>>| {
             let name = name.to_owned();
@@ -119,5 +123,18 @@ impl SharedViews {
             Some((replica.clone(), view.ok()?))
         });
         views.collect()
+    }
+}
+
+fn round(evaluation: &mut Evaluation) {
+    for view in evaluation.backends.iter_mut().flat_map(|one| &mut one.own) {
+        (view.directed.0, view.accepted) = (view.directed.0.map(fine), fine(view.accepted));
+        for one in &mut view.candidates {
+            (one.demand, one.idempotent) = (fine(one.demand), fine(one.idempotent));
+        }
+    }
+    let own = evaluation.service.own.iter_mut();
+    for demand in own.flat_map(|view| view.origins.values_mut()) {
+        demand.0 = demand.0.map(fine);
     }
 }

@@ -11,9 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message;
-use rampmeter_api::store::FeedEntry;
+use rampmeter_api::{compression::LEVEL, store::FeedEntry};
 use zstd::stream::{
-    raw::{Decoder, Operation},
+    raw::{CParameter, Decoder, Operation},
     write::Encoder,
 };
 
@@ -66,7 +66,7 @@ impl Writer {
         let begins_frame = open.is_none();
         let (began, mut encoder) = match open {
             Some(frame) => frame,
-            None => (now, Encoder::new(Vec::new(), 0)?),
+            None => (now, encoder()?),
         };
         encoder.write_all(update)?;
         encoder.flush()?;
@@ -96,6 +96,13 @@ impl Writer {
     pub(super) fn end_frame(&mut self) {
         self.frame = None;
     }
+}
+
+fn encoder() -> io::Result<Encoder<'static, Vec<u8>>> {
+    let mut encoder = Encoder::new(Vec::new(), LEVEL)?;
+    // The level's own table is meant for larger inputs, and each frame would have to clear it.
+    encoder.set_parameter(CParameter::HashLog(17))?;
+    Ok(encoder)
 }
 
 /// Reads the updates of one other replica.

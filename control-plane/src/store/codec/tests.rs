@@ -454,11 +454,7 @@ fn complaint(damage: impl FnOnce(&mut stored::BackendSnapshotRecord)) -> String 
 fn values_out_of_range_are_named() {
     let slot = |index_delta, requests| stored::PopSnapshot {
         pop: "fra1".to_owned(),
-        total: vec![stored::Slot {
-            index_delta,
-            requests,
-            ..Default::default()
-        }],
+        total: vec![index_delta, requests],
         ..Default::default()
     };
     let candidate = |demand| stored::Candidate {
@@ -470,7 +466,8 @@ fn values_out_of_range_are_named() {
     let said = [
         complaint(|r| r.pops = vec![Default::default()]),
         complaint(|r| r.pops = vec![slot(u64::MAX, 1)]),
-        complaint(|r| r.pops = vec![slot(1, u64::MAX)]),
+        complaint(|r| r.pops = vec![slot(1, u64::MAX - 1)]),
+        complaint(|r| r.pops = vec![slot(1, 3)]),
         complaint(|r| r.latency_counts = vec![1]),
         complaint(|r| {
             r.latency_index_deltas = vec![u32::MAX, 1];
@@ -485,7 +482,8 @@ fn values_out_of_range_are_named() {
     let expected = [
         "POP \"\" must have 1 to 63 characters",
         "a slot's delta is 18446744073709551615, which is out of range",
-        "a slot's count is 18446744073709551615, which is out of range",
+        "a slot's count is 9223372036854775807, which is out of range",
+        "the last slot's length is 0, which is out of range",
         "the number of latency counts is 1, which is out of range",
         "a latency bucket's delta is 1, which is out of range",
         "demand is NaN, which is out of range",

@@ -84,7 +84,7 @@ mirror! {
 mirror! { AgentView, stored::AgentWindow { agent, window = slots } }
 mirror! { FailureCounts, stored::Failures { connect, timeout, reset, http_5xx, grpc, abandoned } }
 mirror! { TrialCandidate, stored::Candidate { agent, pop, demand, idempotent } }
-fields! { Window as Vec<stored::Slot>: |window| slots(window), |_, stored| read_slots(&stored); }
+fields! { Window as Vec<u64>: |window| slots(window), |_, stored| read_slots(&stored); }
 
 /// Returns each bucket's distance from the previous one in a latency histogram of (bucket, count) pairs.
 pub(super) fn deltas(sparse: &[(u32, u32)]) -> Vec<u32> {
@@ -108,48 +108,68 @@ pub(super) fn read_latency(deltas: &[u32], counts: &[u32]) -> Decoded<Vec<(u32, 
     deltas.iter().zip(counts).map(read).collect()
 }
 
-fn slots(window: &Window) -> Vec<stored::Slot> {
-    let mut previous = 0;
-    let slot = |(index, seen): (u64, Seen)| {
-        let index_delta = index - previous;
-        previous = index;
-        let counts = seen.counts;
-        stored::Slot {
-            index_delta,
-            requests: counts.requests,
-            failures: counts.failures,
-            overloads: counts.overloads,
-            slow_calls: counts.slow,
-            overdue: seen.overdue,
-            late: seen.late,
-        }
-    };
-    window.seen().map(slot).collect()
+/// Lists a window's slots as numbers. Equal outcomes give equal bytes in any field, which compress well.
+fn slots(window: &Window) -> Vec<u64> {
+    let (mut numbers, mut previous) = (Vec::new(), 0);
+    for (
+        index,
+        Seen {
+            counts,
+            overdue,
+            late,
+        },
+    ) in window.seen()
+    {
+        let faults = [
+            counts.failures,
+            counts.overloads,
+            counts.slow,
+            overdue,
+            late,
+        ];
+        let has_faults = faults != [0; 5];
+        numbers.push(index - std::mem::replace(&mut previous, index));
+        numbers.push(counts.requests.saturating_mul(2) | u64::from(has_faults));
+        numbers.extend(has_faults.then_some(faults).into_iter().flatten());
+    }
+    numbers
 }
 
-fn read_slots(slots: &[stored::Slot]) -> Decoded<Window> {
+fn read_slots(mut numbers: &[u64]) -> Decoded<Window> {
     let mut window = Window::default();
     let mut index = 0_u64;
-    for slot in slots {
+    while !numbers.is_empty() {
+        let [delta, head] = take(&mut numbers)?;
         let start = index
-            .checked_add(slot.index_delta)
+            .checked_add(delta)
             .inspect(|next| index = *next)
             .and_then(|index| index.checked_mul(SLOT.as_millis() as u64));
-        let start = start.ok_or_else(|| range("a slot's delta", slot.index_delta))?;
+        let start = start.ok_or_else(|| range("a slot's delta", delta))?;
+        let [failures, overloads, slow, overdue, late] = match head % 2 {
+            0 => [0; 5],
+            _ => take(&mut numbers)?,
+        };
         let counts = Counts {
-            requests: plausible(slot.requests)?,
-            failures: plausible(slot.failures)?,
-            overloads: plausible(slot.overloads)?,
-            slow: plausible(slot.slow_calls)?,
+            requests: plausible(head / 2)?,
+            failures: plausible(failures)?,
+            overloads: plausible(overloads)?,
+            slow: plausible(slow)?,
         };
         let seen = Seen {
             counts,
-            overdue: plausible(slot.overdue)?,
-            late: plausible(slot.late)?,
+            overdue: plausible(overdue)?,
+            late: plausible(late)?,
         };
         window.add(Timestamp::from_millis(start), seen);
     }
     Ok(window)
+}
+
+fn take<const N: usize>(numbers: &mut &[u64]) -> Decoded<[u64; N]> {
+    let split = numbers.split_first_chunk();
+    let (first, rest) = split.ok_or_else(|| range("the last slot's length", numbers.len()))?;
+    *numbers = rest;
+    Ok(*first)
 }
 
 /// Returns a stored request count, or an error if the count is so large that summing it over the

@@ -273,8 +273,7 @@ impl BackendState {
         self.pending.has_counts() || self.is_active(now)
     }
 
-    /// Returns whether the background task must evaluate the backend on each of its periodic runs,
-    /// even if the backend has had no new requests.
+    /// Returns whether the backend's state can change without a new request.
     pub(super) fn is_active(&self, now: Timestamp) -> bool {
         let failing = self.backend.shared.failing.load(Relaxed);
         let is_limited = self
@@ -476,7 +475,7 @@ impl Control {
             let mut states = self.backends.values_mut();
             schedule.is_unfinished = states.any(|state| is_full(state, unless_after));
         } else if now >= schedule.ask_from {
-            for name in &self.agenda.awake {
+            for name in &self.agenda.backends.awake {
                 let state = self.backends.get_mut(name);
                 if state.is_some_and(|state| is_full(state, now - 2 * interval)) {
                     break;

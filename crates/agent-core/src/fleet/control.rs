@@ -3,6 +3,7 @@
 //! and is called from `drive.rs` and `stream.rs`.
 
 mod reporting;
+mod rota;
 mod tick;
 
 use std::{

@@ -62,10 +62,13 @@ impl Control {
             if let Some(backend_state) = self.backends.get_mut(name.as_str()) {
                 backend_state.drain(now);
                 backend_state.hurry_attempts(now);
-                self.agenda.awake.insert(backend_state.backend.name.clone());
+                self.agenda
+                    .backends
+                    .awake
+                    .insert(backend_state.backend.name.clone());
             }
         }
-        self.flush(now);
+        self.flush(false, now);
     }
 
     /// Passes the ejections to the backends of a new configuration.

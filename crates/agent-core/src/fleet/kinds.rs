@@ -147,7 +147,7 @@ impl FleetMoves {
 impl Control {
     /// Evaluates new failures, expires the fleet's moves and reports the samples that are due.
     pub(super) fn move_kinds(&mut self, now: Timestamp) {
-        for name in &self.agenda.awake {
+        for name in &self.agenda.backends.awake {
             let Some(state) = self
                 .backends
                 .get_mut(name)
@@ -215,7 +215,10 @@ impl Control {
                     moved.test_at(one.kind, due + turn(position, message.agents));
                 }
             }
-            self.agenda.awake.insert(state.backend.name.clone());
+            self.agenda
+                .backends
+                .awake
+                .insert(state.backend.name.clone());
         }
     }
 }

@@ -38,6 +38,11 @@ pub const HOT: Duration = reporting::HOT;
 /// and route is only estimated, so it counts twice.
 const LARGEST_PART: usize = 48 * 1024 + 2 * traffic::MAX_BYTES;
 
+/// If a report has more backends than this, their rows without faults get a smaller budget in proportion, down
+/// to `LEAST_ROW_SHARE`. Each row then covers a longer time.
+const FEW_BACKENDS: f64 = 100.0;
+const LEAST_ROW_SHARE: f64 = 0.25;
+
 /// The sending side of an established stream to the control plane.
 #[derive(Debug)]
 pub struct Link {
@@ -164,6 +169,9 @@ impl Link {
         now: Timestamp,
     ) -> Sent {
         let mut sent = Sent::default();
+        let backends = due.iter().filter(|one| matches!(one, Due::Backend(_)));
+        let row_share = (FEW_BACKENDS / backends.count() as f64).clamp(LEAST_ROW_SHARE, 1.0);
+        let pace = (self.calm, self.hot, row_share);
         let mut due = due.into_iter().peekable();
         while due.peek().is_some() && self.has_room() {
             self.sequence += 1;
@@ -176,7 +184,7 @@ impl Link {
             while bytes < MAX_REPORT_BYTES - LARGEST_PART
                 && let Some(due) = due.next()
             {
-                bytes += sources.add(&due, &mut report, &mut message, now, (self.calm, self.hot));
+                bytes += sources.add(&due, &mut report, &mut message, now, pace);
             }
             sent.reports += 1;
             message.message = Some(Up::Report(report));
@@ -227,7 +235,7 @@ impl Sources<'_> {
         report: &mut v1::Report,
         message: &mut v1::ConnectRequest,
         now: Timestamp,
-        (calm, hot): (Duration, Duration),
+        (calm, hot, row_share): (Duration, Duration, f64),
     ) -> usize {
         match due {
             Due::Backend(name) => {
@@ -237,7 +245,8 @@ impl Sources<'_> {
                 let part = backend_state.report(now, calm);
                 let its_waits = backend_state.report_waits(now);
                 let mut bytes = part.encoded_len() + its_waits.encoded_len();
-                let rows = backend_state.report_attempts(now, hot, bytes);
+                let beside = (bytes as f64 * row_share) as usize;
+                let rows = backend_state.report_attempts(now, hot, beside);
                 if self.stage.isolates(name.service()) {
                     return 0;
                 }

@@ -18,6 +18,14 @@ impl BackendState {
         self.pending.is_due(now, closed, calm, hot)
     }
 
+    /// Returns whether the control plane must get a report as soon as the pace of reports allows.
+    pub(in crate::fleet) fn has_urgent_report(&self, now: Timestamp, hot: Duration) -> bool {
+        let (pending, rows) = (&self.pending, &self.unreported);
+        pending.is_urgent()
+            || (pending.is_prompt(now) && pending.has_counts())
+            || (rows.is_awake(now) && rows.is_urgent(now, hot))
+    }
+
     /// Builds this backend's report to the control plane from the request counts that have not been
     /// reported yet.
     pub fn report(&mut self, now: Timestamp, calm: Duration) -> v1::BackendReport {

@@ -23,10 +23,13 @@ impl Control {
             if let Some(backend_state) = self.backends.get_mut(name.as_str()) {
                 backend_state.drain(now);
                 backend_state.pending.asked(now);
-                self.agenda.awake.insert(backend_state.backend.name.clone());
+                self.agenda
+                    .backends
+                    .awake
+                    .insert(backend_state.backend.name.clone());
             }
         }
-        self.flush(now);
+        self.flush(false, now);
     }
 
     /// Buffers the result of a trial request for the next flush.
@@ -50,8 +53,9 @@ impl Control {
     }
 
     /// Sends buffered trial results and due reports to the control plane, until the outgoing
-    /// message queue is full.
-    pub(in crate::fleet) fn flush(&mut self, now: Timestamp) {
+    /// message queue is full. With `is_steady`, the awake backends and services include all that have counts,
+    /// and the steady-state report is sent too.
+    pub(in crate::fleet) fn flush(&mut self, is_steady: bool, now: Timestamp) {
         let Some(link) = &mut self.link else {
             return;
         };
@@ -63,18 +67,12 @@ impl Control {
         }
         let backends = &mut self.backends;
         let services = &mut self.services;
-        let awake = || {
-            self.agenda
-                .awake
-                .iter()
-                .filter_map(|name| backends.get(name))
-        };
-        let awake_services = || {
-            self.agenda
-                .awake_services
-                .iter()
-                .filter_map(|name| services.get(name))
-        };
+        let awake = self.agenda.backends.awake.iter();
+        let awake = Vec::from_iter(awake.filter_map(|name| backends.get(name)));
+        let awake = || awake.iter();
+        let awake_services = self.agenda.services.awake.iter();
+        let awake_services = Vec::from_iter(awake_services.filter_map(|name| services.get(name)));
+        let awake_services = || awake_services.iter();
         let hot = link.hot;
         let has_urgent_rows =
             |backend_state: &BackendState| backend_state.unreported.is_urgent(now, hot);
@@ -89,7 +87,7 @@ impl Control {
         };
         // Backends and services without problems all report at the same moment, so that their
         // reports fit into one message.
-        let calm = if link.steady_schedule.due_at() <= now {
+        let calm = if is_steady {
             Duration::ZERO
         } else {
             Duration::MAX
@@ -113,7 +111,7 @@ impl Control {
         let due_services =
             due_services.map(|service_state| Due::Service(service_state.service.name.clone()));
         let due: Vec<_> = due.chain(due_services).collect();
-        if !due.is_empty() {
+        if is_steady && !due.is_empty() {
             link.steady_schedule.told(now, link.calm);
         }
         let with_rows = awake().filter(|backend_state| {

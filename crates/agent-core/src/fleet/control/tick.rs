@@ -1,11 +1,15 @@
 //! Runs the periodic work of the background task, which recomputes the admission rules of the
 //! backends and services that need it.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 
-use super::{Control, unix_hour};
+use super::{
+    Control,
+    rota::{Needs, Rota},
+    unix_hour,
+};
 use crate::{
     admit::backend::BackendIndex,
     fleet::{backend_state::Context, guidance::Guidance},
@@ -16,9 +20,10 @@ use crate::{
 /// decision expires.
 const TURNS: usize = 50;
 
-/// The maximum number of idle backends that one run of the background task checks for state
-/// changes, such as an expired decision.
-const PATROLLED: usize = 40;
+/// A run checks no more idle backends than this, unless checking all of them would then take over
+/// `PATROL_SECONDS`.
+const PATROLLED: usize = 4;
+const PATROL_SECONDS: usize = 5;
 
 /// If two runs of the background task are further apart than this, the agent assumes that its
 /// process or machine was suspended and that requests have piled up.
@@ -27,13 +32,8 @@ const STOOD_STILL: Duration = Duration::from_millis(500);
 /// What the next run of the background task must evaluate.
 #[derive(Debug)]
 pub(in crate::fleet) struct Agenda {
-    /// The backends that have requests, failures, a decision that changes over time, or something
-    /// urgent to report. `awake_services` lists such services.
-    pub(in crate::fleet) awake: BTreeSet<BackendName>,
-    pub(super) awake_services: BTreeSet<ServiceName>,
-    /// The backends and services that only wait for the next steady-state report.
-    resting: BTreeSet<BackendName>,
-    resting_services: BTreeSet<ServiceName>,
+    pub(in crate::fleet) backends: Rota<BackendName>,
+    pub(super) services: Rota<ServiceName>,
     /// The index of the next backend in the round-robin check of idle backends.
     patrol: usize,
     /// When the background task last ran. A long gap reveals that the process was suspended.
@@ -45,10 +45,8 @@ pub(in crate::fleet) struct Agenda {
 impl Agenda {
     pub(super) const fn new(now: Timestamp) -> Self {
         Self {
-            awake: BTreeSet::new(),
-            awake_services: BTreeSet::new(),
-            resting: BTreeSet::new(),
-            resting_services: BTreeSet::new(),
+            backends: Rota::new(),
+            services: Rota::new(),
             patrol: 0,
             last_turn: now,
             stood_still: None,
@@ -72,18 +70,14 @@ impl Control {
         self.wake_up();
         let link = self.link.as_ref();
         let is_report_due = link.is_some_and(|link| link.steady_schedule.due_at() <= now);
-        if is_report_due {
-            let agenda = &mut self.agenda;
-            agenda.awake.append(&mut agenda.resting);
-            agenda.awake_services.append(&mut agenda.resting_services);
-        }
-        for name in std::mem::take(&mut self.agenda.awake) {
+        let elapsed = now.since(last_turn);
+        for name in self.agenda.backends.take(elapsed, is_report_due) {
             let Some(backend_state) = self.backends.get_mut(&name) else {
                 continue;
             };
             let hot = self.link.as_ref().map(|link| link.hot);
             if hot.is_some_and(|hot| backend_state.unreported.is_left_over(now, hot)) {
-                self.agenda.awake.insert(name.clone());
+                self.agenda.backends.awake.insert(name.clone());
             }
             let suspects = backend_state.backend.shared.suspects.take_groups();
             if let Some(link) = self.link.as_ref().filter(|_| !suspects.is_empty()) {
@@ -92,20 +86,10 @@ impl Control {
             if backend_state.drain(now) || !backend_state.is_quiet() {
                 self.refresh(&name, now);
             } else if backend_state.is_awake(now) {
-                let may_rest = !is_report_due
-                    && !backend_state.is_active(now)
-                    && !self
-                        .services
-                        .get(name.service())
-                        .is_some_and(|one| one.is_moving());
-                if may_rest {
-                    self.agenda.resting.insert(name);
-                } else {
-                    self.agenda.awake.insert(name);
-                }
+                self.agenda.backends.awake.insert(name);
             }
         }
-        for name in std::mem::take(&mut self.agenda.awake_services) {
+        for name in self.agenda.services.take(elapsed, is_report_due) {
             let valid_for = self.valid_for(name.as_str());
             let Some(service_state) = self.services.get_mut(&name) else {
                 continue;
@@ -114,21 +98,42 @@ impl Control {
             let held = self.steerings.get(name.as_str());
             let outdated = service_state.is_outdated(held, valid_for, now);
             if service_state.is_awake() {
-                if is_report_due || service_state.is_active(now) {
-                    self.agenda.awake_services.insert(name.clone());
-                } else {
-                    self.agenda.resting_services.insert(name.clone());
-                }
+                self.agenda.services.awake.insert(name.clone());
             }
             if outdated {
                 self.steer(&name, now);
             }
         }
         self.move_kinds(now);
-        self.flush(now);
+        self.flush(is_report_due, now);
         self.report_usage(now);
         self.watch_splits(now);
         self.watch_traffic(now);
+        self.plan_next_turns(now);
+    }
+
+    /// Decides how soon each backend and service of this run must be evaluated again.
+    fn plan_next_turns(&mut self, now: Timestamp) {
+        let hot = self.link.as_ref().map(|link| link.hot);
+        self.agenda.backends.file(|name| {
+            let is_moving = || {
+                let service = self.services.get(name.service());
+                service.is_some_and(|service| service.is_moving())
+            };
+            self.backends.get(name).map_or_default(|state| Needs {
+                next_run: hot.is_some_and(|hot| state.has_urgent_report(now, hot)),
+                watching: state.is_active(now) || (state.pending.has_counts() && is_moving()),
+                steady_report: state.pending.has_counts(),
+            })
+        });
+        self.agenda.services.file(|name| {
+            let state = self.services.get(name).filter(|state| state.is_awake());
+            state.map_or_default(|state| Needs {
+                next_run: hot.is_some() && state.is_urgent(),
+                watching: state.is_active(now),
+                steady_report: true,
+            })
+        });
     }
 
     /// Marks the backends that the background task must evaluate in this run: those that have had
@@ -137,14 +142,16 @@ impl Control {
         let table = self.table.load();
         let all = table.numbers();
         let some = all.div_ceil(TURNS).min(PATROLLED);
+        let some = some.max(all.div_ceil(PATROL_SECONDS * TURNS));
         let patrol = (0..some).map(|offset| (self.agenda.patrol + offset) % all);
         for at in table.dirty_set.take().chain(patrol) {
             let name = &table.backend(BackendIndex(at as u32)).name;
             let service = self.services.get_key_value(name.service());
             self.agenda
-                .awake_services
+                .services
+                .awake
                 .extend(service.map(|(name, _)| name.clone()));
-            self.agenda.awake.insert(name.clone());
+            self.agenda.backends.awake.insert(name.clone());
         }
         self.agenda.patrol = (self.agenda.patrol + some) % all.max(1);
     }
@@ -210,7 +217,7 @@ impl Control {
         };
         let ended = backend_state.refresh(&context);
         if backend_state.is_awake(now) {
-            self.agenda.awake.insert(name.clone());
+            self.agenda.backends.awake.insert(name.clone());
         }
         for (lease, outcome) in ended {
             self.result(name.as_str(), &lease.id, outcome, lease.was_slow());

@@ -1,17 +1,14 @@
-//! Compresses the agent's large messages, and expands the control plane's patches. The rest of the agent sees
+//! Sends the agent's large messages as patches, and expands the control plane's patches. The rest of the agent sees
 //! only plain messages.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use prost::Message;
 use rampmeter_api::{
-    compression::{compress, decompress},
+    compression::Bases,
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
 use tonic::Status;
@@ -21,15 +18,15 @@ const COMPRESSED_FROM: usize = 1024;
 
 /// The sending half of one stream.
 pub(super) struct Packer {
-    /// Whether the control plane has said that it reads compressed messages.
+    /// Whether the control plane has said that it reads patches.
     may_compress: Arc<AtomicBool>,
+    bases: Bases,
 }
 
 /// The receiving half of one stream.
 pub(super) struct Unpacker {
     may_compress: Arc<AtomicBool>,
-    /// The encoded response in the last patch of each kind.
-    bases: BTreeMap<v1::PatchKind, Vec<u8>>,
+    bases: Bases,
     /// The size of the largest response, in bytes.
     limit: usize,
 }
@@ -38,24 +35,43 @@ pub(super) fn halves(limit: usize) -> (Packer, Unpacker) {
     let may_compress = Arc::<AtomicBool>::default();
     let unpacker = Unpacker {
         may_compress: may_compress.clone(),
-        bases: BTreeMap::new(),
+        bases: Bases::default(),
         limit,
     };
-    (Packer { may_compress }, unpacker)
+    let bases = Bases::default();
+    (
+        Packer {
+            may_compress,
+            bases,
+        },
+        unpacker,
+    )
 }
 
 impl Packer {
-    pub(super) fn pack(&self, mut request: v1::ConnectRequest) -> v1::ConnectRequest {
+    pub(super) fn pack(&mut self, mut request: v1::ConnectRequest) -> v1::ConnectRequest {
         if let Some(Up::Hello(hello)) = &mut request.message {
             hello.reads_patches = true;
         }
         if !self.may_compress.load(Relaxed) || request.encoded_len() < COMPRESSED_FROM {
             return request;
         }
-        compress(&request.encode_to_vec(), &[]).map_or(request, |compressed| v1::ConnectRequest {
-            compressed,
+        let patch = self.bases.pack(kind(&request), request.encode_to_vec());
+        patch.map_or(request, |patch| v1::ConnectRequest {
+            patch: Some(patch),
             ..Default::default()
         })
+    }
+}
+
+/// Returns the kind of the earlier requests that `request` has most in common with.
+fn kind(request: &v1::ConnectRequest) -> v1::PatchKind {
+    match (&request.message, &request.usage) {
+        (Some(Up::Report(_)), _) => v1::PatchKind::Report,
+        (_, Some(usage)) if usage.connections.is_some() => v1::PatchKind::Connections,
+        (_, Some(usage)) if !usage.latencies.is_empty() => v1::PatchKind::Latencies,
+        (_, Some(usage)) if !usage.traffic.is_empty() => v1::PatchKind::Traffic,
+        _ => v1::PatchKind::Unspecified,
     }
 }
 
@@ -65,22 +81,21 @@ impl Unpacker {
         response: v1::ConnectResponse,
     ) -> Result<v1::ConnectResponse, Status> {
         if let Some(Down::Welcome(welcome)) = &response.message {
-            self.may_compress.store(welcome.reads_compressed, Relaxed);
+            self.may_compress.store(welcome.reads_patches, Relaxed);
         }
         let Some(patch) = &response.patch else {
             return Ok(response);
         };
-        let base = self.bases.entry(patch.kind()).or_default();
-        let expanded = decompress(&patch.data, base, self.limit).and_then(|bytes| {
-            *base = bytes;
-            Ok(v1::ConnectResponse::decode(&base[..])?)
-        });
+        let expanded = self.bases.unpack(patch, self.limit);
+        let expanded = expanded.map(|(response, _)| response);
         expanded.map_err(|error| Status::data_loss(format!("cannot apply a patch: {error}")))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use rampmeter_api::compression::compress;
+
     use super::*;
 
     #[test]
@@ -89,17 +104,17 @@ mod tests {
             received_backup: vec![7; 5000],
             ..Default::default()
         };
-        for reads_compressed in [false, true] {
-            let (packer, mut unpacker) = halves(10_000);
+        for reads_patches in [false, true] {
+            let (mut packer, mut unpacker) = halves(10_000);
             assert_eq!(packer.pack(large.clone()), large);
             let welcome = v1::Welcome {
-                reads_compressed,
+                reads_patches,
                 ..Default::default()
             };
             unpacker.unpack(Down::Welcome(welcome).into()).unwrap();
             let sent = packer.pack(large.clone());
-            assert_eq!(sent.encoded_len() < 100, reads_compressed);
-            assert_eq!(sent == large, !reads_compressed);
+            assert_eq!(sent.encoded_len() < 100, reads_patches);
+            assert_eq!(sent == large, !reads_patches);
         }
     }
 

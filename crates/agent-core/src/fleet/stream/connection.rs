@@ -163,7 +163,7 @@ impl Connection {
     pub(super) async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
         match self {
             Self::Grpc(channel) => {
-                let (packer, mut unpacker) = compression::halves(MAX_MESSAGE_BYTES);
+                let (mut packer, mut unpacker) = compression::halves(MAX_MESSAGE_BYTES);
                 let messages = messages.map(move |request| packer.pack(request)).boxed();
                 let down = connect(channel.clone(), messages).await?;
                 Ok(down.map(move |response| unpacker.unpack(response?)).boxed())

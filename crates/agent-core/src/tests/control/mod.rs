@@ -10,6 +10,7 @@ mod fleets;
 mod gate;
 mod leases;
 mod long_polls;
+mod many;
 mod moves;
 mod obeying;
 mod once;
