@@ -266,8 +266,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes back a service's memory, and schedules its next evaluations. Each wait counts from the start of the
-    /// round, so that what was evaluated together falls due together again.
+    /// Stores the service's state from a finished evaluation, and schedules the next evaluations. Delays count
+    /// from the start of the round, so that services that were evaluated together fall due together again.
     fn finish(&mut self, done: Evaluation) {
         let (service, now) = (done.service.name, Instant::now());
         for next in done.next {

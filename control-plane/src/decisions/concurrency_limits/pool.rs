@@ -43,7 +43,7 @@ const YOUNG: Duration = Duration::from_secs(5);
 /// Without a limit or a request in flight, a backend's requests are forwarded from this rate per second.
 const FORWARDED_FROM: f64 = 0.05;
 
-/// How often a calm backend's snapshot is forwarded while it has no new requests.
+/// How often the snapshot of a healthy backend without new requests is forwarded.
 const FORWARDED_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -370,7 +370,7 @@ impl Pool {
     }
 }
 
-/// Rounds the figures that change in every snapshot.
+/// Rounds a snapshot's rates and estimates, so that it compresses better.
 fn round(snapshot: &mut v1::LimitSnapshot) {
     let rates = snapshot.wanted.iter_mut().chain(&mut snapshot.need);
     let means = [
