@@ -12,7 +12,7 @@ use rampmeter_api::store::{Peak, PeakOrigin};
 
 use crate::{
     reporting::ReportingContext,
-    state::journal::{Record, records::height},
+    state::journal::{Record, Table, records::height},
 };
 
 /// A service's requests per second. POPs that prefer the regions in the same order share one entry.
@@ -55,6 +55,23 @@ impl MeanDemand {
         self.weight = self.weight * KEPT + 1.0;
     }
 
+    /// Stores `peak`, or a higher one that had to wait, if it clearly exceeds the stored peak.
+    fn store_if_higher(&mut self, peak: Peak, peaks: &mut Table<Peak>) {
+        let now = peak.time();
+        let earlier = self.unstored.take();
+        let earlier = earlier.filter(|earlier| height(earlier) > height(&peak));
+        let peak = earlier.unwrap_or(peak);
+        let stored = peaks.get(&peak.key());
+        if height(&peak) <= HIGHER * stored.map_or(NONE, height) {
+            return;
+        }
+        if stored.is_some_and(|stored| now.since(stored.time()) < STORED_EVERY) {
+            self.unstored = Some(peak);
+        } else {
+            peaks.put(peak);
+        }
+    }
+
     pub(super) fn get(&self) -> Demand {
         self.sums
             .iter()
@@ -95,20 +112,7 @@ pub(super) fn observe(ctx: &ReportingContext, name: &ServiceName) {
         };
         peak.origins.push(origin);
     }
-    let now = peak.time();
-    let earlier = mean.unstored.take();
-    let earlier = earlier.filter(|earlier| height(earlier) > height(&peak));
-    let peak = earlier.unwrap_or(peak);
-    let peaks = &mut ctx.journal.lock().peaks;
-    let stored = peaks.get(&peak.key());
-    if height(&peak) <= HIGHER * stored.map_or(NONE, height) {
-        return;
-    }
-    if stored.is_some_and(|stored| now.since(stored.time()) < STORED_EVERY) {
-        mean.unstored = Some(peak);
-    } else {
-        peaks.put(peak);
-    }
+    mean.store_if_higher(peak, &mut ctx.journal.lock().peaks);
 }
 
 /// Returns a service's highest demand in the last day, or an empty map if it had none.
@@ -137,4 +141,35 @@ pub(super) fn peak(ctx: &ReportingContext, name: &ServiceName) -> Demand {
             ))
         });
     origins.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peak_that_follows_another_is_stored_later_and_is_not_lost() {
+        let (mut mean, mut peaks) = (MeanDemand::default(), Table::default());
+        let samples = [
+            (1, 10.0),
+            (2, 20.0),
+            (3, 90.0),
+            (30, 5.0),
+            (31, 5.0),
+            (70, 92.0),
+        ];
+        let stored = samples.map(|(second, rate)| {
+            let peak = Peak {
+                service: "pay".to_owned(),
+                time_ms: 1000 * second,
+                origins: vec![PeakOrigin {
+                    regions: vec!["east".to_owned()],
+                    demand: vec![rate],
+                }],
+            };
+            mean.store_if_higher(peak, &mut peaks);
+            peaks.of("pay").map(height).sum::<f64>()
+        });
+        assert_eq!(stored, [10.0, 10.0, 10.0, 10.0, 90.0, 90.0]);
+    }
 }

@@ -21,8 +21,8 @@ use crate::admit::{
     outliers::{endpoints::FailedAt, prefixes::Prefixes},
 };
 
-/// The maximum number of samples that a core buffers for one backend. One core cannot serve more
-/// requests in the 20 ms between two runs of the background task.
+/// The maximum number of samples that a core buffers for one backend. A buffer that is half full
+/// wakes the background task.
 const MAX_SAMPLES: usize = 2048;
 
 /// The outcome of a request, of one of its attempts, or of both.
@@ -109,6 +109,11 @@ impl<T: Weighted> Samples<T> {
         self.is_filled.store(true, Relaxed);
         self.mark.set();
         buffer.len() == MAX_SAMPLES / 2
+    }
+
+    /// Has the background task's next run take the samples, even if it is not the backend's turn.
+    pub(crate) fn urge(&self) {
+        self.mark.urge();
     }
 
     /// Exchanges the buffer with `empty`, if it has samples. The dropped samples are added to the

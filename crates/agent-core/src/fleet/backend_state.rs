@@ -270,16 +270,18 @@ impl BackendState {
 
     /// Returns whether the backend is active or has something to report.
     pub fn is_awake(&self, now: Timestamp) -> bool {
-        self.pending.has_counts() || self.is_active(now)
+        self.pending.has_counts() || self.is_busy() || self.is_active(now)
+    }
+
+    /// Returns whether requests were in flight or queued when they were last counted.
+    pub(super) fn is_busy(&self) -> bool {
+        self.limit.as_ref().is_some_and(|limit| limit.is_busy())
     }
 
     /// Returns whether the backend's state can change without a new request.
     pub(super) fn is_active(&self, now: Timestamp) -> bool {
         let failing = self.backend.shared.failing.load(Relaxed);
-        let is_limited = self
-            .limit
-            .as_ref()
-            .is_some_and(|limit| limit.is_hot() || limit.is_busy());
+        let is_limited = self.limit.as_ref().is_some_and(|limit| limit.is_hot());
         failing
             || self.kinds.is_busy()
             || is_limited

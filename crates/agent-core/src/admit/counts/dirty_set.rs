@@ -1,5 +1,6 @@
 //! Tracks which backends have had requests since the background task last checked, so that the task
-//! can skip idle ones. Each backend has one bit, which its requests set.
+//! can skip idle ones. Each backend has one bit that every request sets, and one that only urgent
+//! news sets, such as a failure.
 
 use std::sync::{
     Arc,
@@ -9,15 +10,20 @@ use std::sync::{
 /// The number of backends per `u64` word in the bit set of recently used backends.
 const TOGETHER: usize = 64;
 
-/// The set of backends that have recently had requests, stored as one bit per backend and indexed
-/// by the backend's number.
+/// The set of backends that have recently had requests, indexed by the backend's number.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DirtySet(Vec<Arc<AtomicU64>>);
+pub(crate) struct DirtySet(Vec<Arc<Words>>);
 
-/// A handle to one backend's bit in the set of recently used backends.
+#[derive(Debug, Default)]
+struct Words {
+    used: AtomicU64,
+    urgent: AtomicU64,
+}
+
+/// A handle to one backend's bits in the set of recently used backends.
 #[derive(Debug, Clone, Default)]
 pub struct Mark {
-    word: Arc<AtomicU64>,
+    words: Arc<Words>,
     bit: u64,
 }
 
@@ -29,22 +35,24 @@ impl DirtySet {
             self.0.resize_with(at / TOGETHER + 1, Arc::default);
         }
         Mark {
-            word: self.0[at / TOGETHER].clone(),
+            words: self.0[at / TOGETHER].clone(),
             bit: 1 << (at % TOGETHER),
         }
     }
 
-    /// Returns the numbers of the backends that have had requests, and clears their bits. A backend
-    /// whose bit is set concurrently may be missed until its next request.
-    pub(crate) fn take(&self) -> impl Iterator<Item = usize> + '_ {
-        let words = self.0.iter().enumerate();
-        let set = words.filter(|(_, word)| word.load(Relaxed) != 0);
-        set.flat_map(|(at, word)| {
-            let bits = word.swap(0, Relaxed);
-            let is_set = move |bit: &usize| bits & (1 << bit) != 0;
-            (0..TOGETHER)
-                .filter(is_set)
-                .map(move |bit| at * TOGETHER + bit)
+    /// Returns the number of each backend that has had requests and whether its news is urgent, and
+    /// clears the bits. A backend whose bit is set concurrently may be missed until its next request.
+    pub(crate) fn take(&self) -> impl Iterator<Item = (usize, bool)> + '_ {
+        let take = |word: &AtomicU64| match word.load(Relaxed) {
+            0 => 0,
+            _ => word.swap(0, Relaxed),
+        };
+        self.0.iter().enumerate().flat_map(move |(at, words)| {
+            let urgent = take(&words.urgent);
+            let bits = urgent | take(&words.used);
+            (0..TOGETHER - bits.leading_zeros() as usize)
+                .filter(move |bit| bits & (1 << bit) != 0)
+                .map(move |bit| (at * TOGETHER + bit, urgent & (1 << bit) != 0))
         })
     }
 }
@@ -52,10 +60,19 @@ impl DirtySet {
 impl Mark {
     /// Marks the backend as having had a request.
     pub(crate) fn set(&self) {
+        self.set_in(&self.words.used);
+    }
+
+    /// Marks the backend as having news that must not wait for its turn.
+    pub(crate) fn urge(&self) {
+        self.set_in(&self.words.urgent);
+    }
+
+    fn set_in(&self, word: &AtomicU64) {
         // The bit is usually set already. Checking first avoids a write, which would invalidate the
         // cache line on all other cores.
-        if self.word.load(Relaxed) & self.bit == 0 {
-            self.word.fetch_or(self.bit, Relaxed);
+        if word.load(Relaxed) & self.bit == 0 {
+            word.fetch_or(self.bit, Relaxed);
         }
     }
 }
@@ -68,12 +85,23 @@ mod tests {
     fn each_backend_with_requests_is_taken_once() {
         let mut dirty_set = DirtySet::default();
         let marks: Vec<_> = (0..200).map(|at| dirty_set.mark(at)).collect();
-        for at in [3, 64, 65, 199, 64] {
+        for at in [3, 64, 65, 127, 64] {
             marks[at].set();
         }
-        assert_eq!(dirty_set.take().collect::<Vec<_>>(), [3, 64, 65, 199]);
+        marks[65].urge();
+        marks[199].urge();
+        assert_eq!(
+            dirty_set.take().collect::<Vec<_>>(),
+            [
+                (3, false),
+                (64, false),
+                (65, true),
+                (127, false),
+                (199, true)
+            ]
+        );
         assert_eq!(dirty_set.take().count(), 0);
         marks[3].set();
-        assert_eq!(dirty_set.take().collect::<Vec<_>>(), [3]);
+        assert_eq!(dirty_set.take().collect::<Vec<_>>(), [(3, false)]);
     }
 }

@@ -229,6 +229,26 @@ impl Tally {
     pub const fn wanted(priority: Priority) -> Self {
         WANTED[priority as usize]
     }
+
+    /// Returns whether requests increase this counter while all is well.
+    const fn is_routine(self) -> bool {
+        matches!(
+            self,
+            Self::Demand
+                | Self::IdempotentDemand
+                | Self::WantedCritical
+                | Self::WantedHigh
+                | Self::WantedNormal
+                | Self::WantedLow
+                | Self::Success
+                | Self::ClientGone
+                | Self::TookUs
+                | Self::UsualUs
+                | Self::Timed
+                | Self::Waits
+                | Self::Waited
+        )
+    }
 }
 
 /// The values of all request counters at one moment, or the difference between two such readings.
@@ -265,6 +285,14 @@ impl Counters {
     /// Returns the number of slow calls, including those still in flight.
     pub fn slow(&self) -> u64 {
         self.get(Tally::Slow) + self.get(Tally::Overdue)
+    }
+
+    /// Returns only the successes that were certainly not slow.
+    pub(crate) fn quick_successes(&self) -> Self {
+        let slow = self.get(Tally::Slow) + self.get(Tally::Late);
+        let mut only = Self::default();
+        only.0[Tally::Success as usize] = self.get(Tally::Success).saturating_sub(slow);
+        only
     }
 
     /// Returns the number of incoming requests of each priority.
@@ -338,13 +366,19 @@ impl Counts {
     }
 
     /// Increments one counter.
+    #[inline]
     pub(crate) fn count(&self, tally: Tally) {
         self.add(tally, 1);
     }
 
+    #[inline]
     fn add(&self, tally: Tally, count: u64) {
         self.counts.get_or_init(zeros)[tally as usize].fetch_add(count, Relaxed);
-        self.mark.set();
+        if tally.is_routine() {
+            self.mark.set();
+        } else {
+            self.mark.urge();
+        }
     }
 
     /// Returns a snapshot of the counters.

@@ -89,7 +89,7 @@ impl Permit {
         if new.is_some() || seen != Seen::default() {
             let counted = Counted { seen, slow: false };
             self.sample(new.map(|sending| (sending, End::Overdue)), counted, false);
-            self.shard.shared.wake.notify_one();
+            self.hurry_samples();
         }
     }
 
@@ -163,7 +163,12 @@ impl Permit {
         });
         let is_error = |attempt: Attempt| matches!(attempt.end, End::Failed(_) | End::Refused);
         if is_half_full || attempt.is_some_and(is_error) {
-            self.shard.shared.wake.notify_one();
+            self.hurry_samples();
         }
+    }
+
+    fn hurry_samples(&self) {
+        self.shard.samples.urge();
+        self.shard.shared.wake.notify_one();
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use fleet_rules::{ByPriority, Timestamp};
+use fleet_rules::{ByPriority, Timestamp, window::SLOT};
 
 use super::BackendState;
 use crate::{
@@ -52,6 +52,16 @@ impl BackendState {
         news
     }
 
+    /// Counts the successes that were waiting for the backend's turn in the previous slot, so that they
+    /// do not dilute the failure that followed them.
+    pub(in crate::fleet) fn count_earlier_successes(&mut self, now: Timestamp) {
+        let mut read = self.read.get();
+        let earlier = total(&self.backend).since(&read).quick_successes();
+        read.add(&earlier);
+        self.read.set(read);
+        self.record(&earlier, Duration::ZERO, now - SLOT);
+    }
+
     fn count(&mut self, now: Timestamp) -> bool {
         let read = total(&self.backend);
         let delta = read.since(&self.read.get());
@@ -75,12 +85,16 @@ impl BackendState {
         let requests = delta.wanted().total() as u32;
         queue.want(requests.into());
         self.limit.get_or_insert_default().want(delta.wanted());
-        self.pending.add(now, &delta, wanted);
-        self.local.record(now, seen(&delta));
+        self.record(&delta, wanted, now);
+        true
+    }
+
+    fn record(&mut self, delta: &Counters, retry_after: Duration, at: Timestamp) {
+        self.pending.add(at, delta, retry_after);
+        self.local.record(at, seen(delta));
         self.local
             .breaker
-            .record_failures(seen(&delta), failures(&delta));
-        true
+            .record_failures(seen(delta), failures(delta));
     }
 
     /// Expires the outcomes per URL and client, and the diversions of URLs that get no requests.

@@ -5,18 +5,45 @@ use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
 use fleet_rules::reporting::HOT;
 
-/// A run evaluates at least this many of the watched entries, so a few problems are followed closely.
+/// At least this many entries have their turn in each run, so only a large number must wait.
 const EACH_RUN: usize = 6;
+
+/// Entries that take turns. Each has one about every [`HOT`].
+#[derive(Debug)]
+pub(super) struct Turns<Name> {
+    pub(super) waiting: BTreeSet<Name>,
+    /// The entry that had the last turn.
+    last: Option<Name>,
+}
+
+impl<Name: Ord + Clone> Turns<Name> {
+    pub(super) const fn new() -> Self {
+        Self {
+            waiting: BTreeSet::new(),
+            last: None,
+        }
+    }
+
+    /// Removes and returns the entries whose turn it is, `elapsed` after the previous run.
+    pub(super) fn take(&mut self, elapsed: Duration) -> impl Iterator<Item = Name> {
+        let share = self.waiting.len() as f64 * elapsed.div_duration_f64(HOT);
+        (0..EACH_RUN.max(share.ceil() as usize)).map_while(|_| {
+            let after = self.last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+            let next = self.waiting.range((after, Bound::Unbounded)).next();
+            let name = next.or(self.waiting.first())?.clone();
+            self.last = self.waiting.take(&name);
+            Some(name)
+        })
+    }
+}
 
 /// The entries that need the background task, by how soon they need it.
 #[derive(Debug)]
 pub(in crate::fleet) struct Rota<Name> {
     /// The entries of the current or the next run.
     pub(in crate::fleet) awake: BTreeSet<Name>,
-    /// The entries whose state can change without a request. They take turns, and each has one every [`HOT`].
-    watched: BTreeSet<Name>,
-    /// The watched entry that had the last turn.
-    last: Option<Name>,
+    /// The entries whose state can change without a request.
+    watched: Turns<Name>,
     /// The entries that have counts for the next steady-state report.
     unreported: BTreeSet<Name>,
 }
@@ -33,8 +60,7 @@ impl<Name: Ord + Clone> Rota<Name> {
     pub(super) const fn new() -> Self {
         Self {
             awake: BTreeSet::new(),
-            watched: BTreeSet::new(),
-            last: None,
+            watched: Turns::new(),
             unreported: BTreeSet::new(),
         }
     }
@@ -45,24 +71,20 @@ impl<Name: Ord + Clone> Rota<Name> {
         if is_report_due {
             due.append(&mut self.unreported);
         }
-        let share = self.watched.len() as f64 * elapsed.div_duration_f64(HOT);
-        for _ in 0..EACH_RUN.max(share.ceil() as usize) {
-            let after = self.last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-            let next = self.watched.range((after, Bound::Unbounded)).next();
-            let Some(name) = next.or(self.watched.first()).cloned() else {
-                break;
-            };
-            self.last = self.watched.take(&name);
-            due.insert(name);
-        }
+        due.extend(self.watched.take(elapsed));
         due
+    }
+
+    pub(super) fn is_watched(&self, name: &Name) -> bool {
+        self.watched.waiting.contains(name)
     }
 
     /// Ends a run, and files each awake entry by its needs.
     pub(super) fn file(&mut self, needs: impl Fn(&Name) -> Needs) {
         self.awake.retain(|name| {
             let needs = needs(name);
-            self.watched.extend(needs.watching.then(|| name.clone()));
+            let watched = &mut self.watched.waiting;
+            watched.extend(needs.watching.then(|| name.clone()));
             self.unreported
                 .extend(needs.steady_report.then(|| name.clone()));
             needs.next_run

@@ -7,7 +7,7 @@ use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 
 use super::{
     Control,
-    rota::{Needs, Rota},
+    rota::{Needs, Rota, Turns},
     unix_hour,
 };
 use crate::{
@@ -34,6 +34,8 @@ const STOOD_STILL: Duration = Duration::from_millis(500);
 pub(in crate::fleet) struct Agenda {
     pub(in crate::fleet) backends: Rota<BackendName>,
     pub(super) services: Rota<ServiceName>,
+    /// The numbers of the backends that have had requests, none of them unusual.
+    calm: Turns<usize>,
     /// The index of the next backend in the round-robin check of idle backends.
     patrol: usize,
     /// When the background task last ran. A long gap reveals that the process was suspended.
@@ -47,6 +49,7 @@ impl Agenda {
         Self {
             backends: Rota::new(),
             services: Rota::new(),
+            calm: Turns::new(),
             patrol: 0,
             last_turn: now,
             stood_still: None,
@@ -67,10 +70,10 @@ impl Control {
         self.follow_bootstrap(now);
         self.expire_endpoint_drains(now);
         self.watch_write_regions(now);
-        self.wake_up();
         let link = self.link.as_ref();
         let is_report_due = link.is_some_and(|link| link.steady_schedule.due_at() <= now);
         let elapsed = now.since(last_turn);
+        self.wake_up(elapsed, is_report_due, now);
         for name in self.agenda.backends.take(elapsed, is_report_due) {
             let Some(backend_state) = self.backends.get_mut(&name) else {
                 continue;
@@ -120,10 +123,17 @@ impl Control {
                 let service = self.services.get(name.service());
                 service.is_some_and(|service| service.is_moving())
             };
-            self.backends.get(name).map_or_default(|state| Needs {
-                next_run: hot.is_some_and(|hot| state.has_urgent_report(now, hot)),
-                watching: state.is_active(now) || (state.pending.has_counts() && is_moving()),
-                steady_report: state.pending.has_counts(),
+            self.backends.get(name).map_or_default(|state| {
+                let watching = state.is_active(now) || (state.pending.has_counts() && is_moving());
+                if !watching && state.is_busy() {
+                    // A request in flight is measured like a new one.
+                    state.backend.mark.set();
+                }
+                Needs {
+                    next_run: hot.is_some_and(|hot| state.has_urgent_report(now, hot)),
+                    watching,
+                    steady_report: state.pending.has_counts(),
+                }
             })
         });
         self.agenda.services.file(|name| {
@@ -136,24 +146,38 @@ impl Control {
         });
     }
 
-    /// Marks the backends that the background task must evaluate in this run: those that have had
-    /// requests since the last run, plus a few idle ones in rotation.
-    fn wake_up(&mut self) {
+    /// Marks the backends that this run must evaluate because of their requests, and a few idle ones in
+    /// rotation. Calm backends take turns, unless a report is due.
+    fn wake_up(&mut self, elapsed: Duration, is_report_due: bool, now: Timestamp) {
         let table = self.table.load();
-        let all = table.numbers();
+        let name_of = |at: usize| &table.backend(BackendIndex(at as u32)).name;
+        let (agenda, all) = (&mut self.agenda, table.numbers());
         let some = all.div_ceil(TURNS).min(PATROLLED);
         let some = some.max(all.div_ceil(PATROL_SECONDS * TURNS));
-        let patrol = (0..some).map(|offset| (self.agenda.patrol + offset) % all);
-        for at in table.dirty_set.take().chain(patrol) {
-            let name = &table.backend(BackendIndex(at as u32)).name;
-            let service = self.services.get_key_value(name.service());
-            self.agenda
-                .services
-                .awake
-                .extend(service.map(|(name, _)| name.clone()));
-            self.agenda.backends.awake.insert(name.clone());
+        let mut due = Vec::from_iter((0..some).map(|offset| (agenda.patrol + offset) % all));
+        agenda.patrol = (agenda.patrol + some) % all.max(1);
+        for (at, is_urgent) in table.dirty_set.take() {
+            if !is_urgent && !agenda.backends.is_watched(name_of(at)) {
+                agenda.calm.waiting.insert(at);
+                continue;
+            }
+            due.push(at);
+            if agenda.calm.waiting.remove(&at)
+                && let Some(state) = self.backends.get_mut(name_of(at))
+            {
+                state.count_earlier_successes(now);
+            }
         }
-        self.agenda.patrol = (self.agenda.patrol + some) % all.max(1);
+        if is_report_due {
+            due.extend(std::mem::take(&mut agenda.calm.waiting));
+        }
+        due.extend(agenda.calm.take(elapsed));
+        for name in due.into_iter().map(name_of) {
+            let service = self.services.get_key_value(name.service());
+            let service = service.map(|(name, _)| name.clone());
+            agenda.services.awake.extend(service);
+            agenda.backends.awake.insert(name.clone());
+        }
     }
 
     pub(crate) fn refresh_all(&mut self, now: Timestamp) {
