@@ -16,6 +16,7 @@ use crate::{
     scenario::{
         Scenario,
         failover::Interchangeable,
+        map::Map,
         mishaps::{Process, ProcessFault, SETTLES_WITHIN},
         partial::{Partial, Scope},
         trouble::Fault,
@@ -221,23 +222,24 @@ impl Status {
         if !fleet.store_available {
             return Some("status says that the store is unavailable".to_owned());
         }
-        let is_closed =
-            fleet.backends_open + fleet.backends_half_open == 0 && self.shut_pops < scenario.pops;
+        let is_closed_for = |pops: usize| {
+            fleet.backends_open + fleet.backends_half_open == 0 && self.shut_pops < pops
+        };
+        let is_closed = is_closed_for(scenario.pops);
         if is_calm(scenario) && !(is_closed && fleet.problems.is_empty()) {
             return Some(format!(
                 "status is not calm: {:?} {:?}",
                 fleet.problems, self.decisions
             ));
         }
-        // Nobody notices the fault of a region that gets no requests.
-        let may_be_idle = scenario.reads_follow_writes()
-            && (scenario.moves_writes() || scenario.primary == Some(1));
-        let fault = lasting_fault(scenario).filter(|_| !may_be_idle)?;
+        // A POP does not notice the fault of a region that gets none of its requests.
+        let users = pops_that_use_east(scenario);
+        let fault = lasting_fault(scenario).filter(|_| users > 0)?;
         // A region that fails its health checks gets no requests, so its breaker has no reason to open.
         let mut problems = fleet.problems.iter();
         let is_avoided = problems.any(|problem| problem.contains("health checks"));
         let fits = match fault.scope {
-            Scope::Region => !is_closed || is_avoided,
+            Scope::Region => !is_closed_for(users) || is_avoided,
             _ => is_closed,
         };
         // A popular URL can fail enough of a region's requests to open its breaker.
@@ -253,6 +255,16 @@ impl Status {
             .any(|problem| problem.contains("east"));
         (!is_named).then(|| format!("status does not name the fault: {:?}", fleet.problems))
     }
+}
+
+/// Returns how many POPs send requests to east, wherever the writes may have moved.
+fn pops_that_use_east(scenario: &Scenario) -> usize {
+    if !scenario.moves_writes() && scenario.primary != Some(1) {
+        return scenario.pops;
+    }
+    let map = Map::of(scenario);
+    let reads_there = |pop: &usize| !scenario.reads_follow_writes() && map.order(*pop)[0] == 0;
+    (0..scenario.pops).filter(reads_there).count()
 }
 
 /// Returns whether all faults ended long before the end of the scenario.

@@ -9,13 +9,15 @@
 //!   writes never return by themselves, and never go to two regions at once.
 //! * An agent may miss a move that is forced or follows the role, but only if a fault of Rampmeter
 //!   may have cut it off. It never goes back on a move that it has followed itself.
+//! * Writes that an operator has moved to an old primary may follow the role again when its claim ends.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use crate::{
     model::Stage,
     scenario::{
-        REGIONS, Scenario, failover::Interchangeable, mishaps::SETTLES_WITHIN, trouble::Fault,
+        REGIONS, Scenario, failover::Interchangeable, mishaps::SETTLES_WITHIN, orders::Promotion,
+        trouble::Fault,
     },
 };
 
@@ -81,6 +83,7 @@ pub(crate) struct Sent {
 pub(crate) struct Writes {
     /// The moves that were not rejected, in the order of their start. The first is the fleet file's.
     moves: Vec<Move>,
+    promotions: Vec<Promotion>,
     pub(crate) sent: Vec<Sent>,
 }
 
@@ -100,14 +103,32 @@ impl Writes {
         });
         Self {
             moves: std::iter::once(first).chain(promotions).collect(),
+            promotions: stage.scenario.promotions.clone(),
             sent: Vec::new(),
         }
     }
 
     pub(crate) fn add(&mut self, next: Move) {
-        if next.outcome != Outcome::Rejected {
-            let at = (self.moves).partition_point(|one| one.during.start <= next.during.start);
-            self.moves.insert(at, next);
+        if next.outcome == Outcome::Rejected {
+            return;
+        }
+        let begun = next.during.start;
+        let is_contested = |one: &&Promotion| {
+            let claim = one.relapses();
+            !claim.is_empty() && (claim.start..claim.end + FOLLOWS_WITHIN).contains(&begun)
+        };
+        let back = self.promotions.iter().find(is_contested).map(|one| {
+            let start = one.relapses().end.max(begun);
+            Move {
+                to: Placement::all_in(one.to),
+                during: start..start + FOLLOWS_WITHIN,
+                outcome: Outcome::Unknown,
+                is_forced: true,
+            }
+        });
+        for new in std::iter::once(next).chain(back) {
+            let at = (self.moves).partition_point(|one| one.during.start <= new.during.start);
+            self.moves.insert(at, new);
         }
     }
 

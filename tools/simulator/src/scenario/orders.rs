@@ -47,7 +47,7 @@ impl Promotion {
         self.at + self.gap
     }
 
-    pub(super) fn relapses(&self) -> Range<f64> {
+    pub(crate) fn relapses(&self) -> Range<f64> {
         let start = self.done() + Self::RETURNS_AFTER;
         start..start + self.relapse
     }

@@ -64,6 +64,16 @@ fn status_names_a_write_region_in_which_one_path_fails() {
 }
 
 #[test]
+fn a_dead_region_that_only_one_pop_uses_is_left_by_that_pop() {
+    simulate("production:7114197", None);
+}
+
+#[test]
+fn writes_that_an_operator_moves_to_a_demoted_primary_follow_the_role_again() {
+    simulate("production:7114300", None);
+}
+
+#[test]
 fn a_moved_url_that_the_senior_replica_has_missed_reaches_all_replicas() {
     simulate("production:4093577023 interchangeable=true active=0", None);
 }
