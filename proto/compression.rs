@@ -9,8 +9,8 @@ use zstd::stream::{read::Decoder, write::Encoder};
 
 use crate::v1::{Patch, PatchKind};
 
-/// Zstandard's level for most messages.
-/// It needs more CPU time than the default, but saves traffic between regions.
+/// Zstandard's level for most messages. A level above the default costs CPU time, but saves traffic
+/// between regions.
 pub const LEVEL: i32 = 7;
 
 /// From this size in bytes, a message and its base get Zstandard's default level and its search for distant

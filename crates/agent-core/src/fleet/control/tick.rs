@@ -147,7 +147,7 @@ impl Control {
     }
 
     /// Marks the backends that this run must evaluate because of their requests, and a few idle ones in
-    /// rotation. Calm backends take turns, unless a report is due.
+    /// rotation. A backend with only routine requests waits for its turn, unless a report is due.
     fn wake_up(&mut self, elapsed: Duration, is_report_due: bool, now: Timestamp) {
         let table = self.table.load();
         let name_of = |at: usize| &table.backend(BackendIndex(at as u32)).name;
